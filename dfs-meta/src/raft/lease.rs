@@ -23,6 +23,9 @@
 //! hangs cannot make any change. The rounds do not need the disk and would keep it in office. So it makes no more rounds
 //! after [`Settings::disk_patience`](super::settings::Settings::disk_patience), and the others elect a new leader.
 //!
+//! **Half cut off.** With five voters, a leader may reach some, but no majority. These would hear from it for ever and
+//! not vote for a node that reaches a majority. So it resigns after [`Settings::election_max`].
+//!
 //! **Handover.** When a leader asks a follower to stand for election immediately (module `handover`), it makes the
 //! voters break their promise. So it gives up the lease first, and never takes it again in that term. If the handover
 //! fails, reads need a new round each time.
@@ -42,7 +45,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::{
     core::Core,
-    network,
+    handover, network,
     settings::Settings,
     types::{RaftId, StoredMembership, Vote},
 };
@@ -176,12 +179,33 @@ pub(crate) fn is_quorum(membership: &StoredMembership, granted: &[RaftId]) -> bo
     configs.iter().all(|voters| voters.iter().filter(|id| granted.contains(id)).count() > voters.len() / 2)
 }
 
+/// Whether other voters answer, but too few. Not judged by the last round, during which one may have returned.
+fn is_followed_by_minority(core: &Core, membership: &StoredMembership) -> bool {
+    let answers = |id| core.peers.silent(id).is_some_and(|silent| silent < core.settings.vote_silence());
+    let heard: Vec<_> = membership.voter_ids().filter(|id| *id == core.settings.me.raft_id || answers(*id)).collect();
+    heard.len() > 1 && !is_quorum(membership, &heard)
+}
+
+/// Makes this leader a follower in a term in which nobody stands yet.
+async fn resign(core: &Core, vote: Vote) {
+    let Some(raft) = core.raft.get() else { return };
+    tracing::info!("a majority does not answer, but some nodes do: they need another leader");
+    // openraft waits for the disk, which may begin to hang just now. The caller must go on, in order to report that.
+    let resigning = handover::let_go(raft, Vote::new(vote.leader_id.term + 1, 0));
+    match tokio::time::timeout(core.settings.election_max, resigning).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "cannot resign"),
+        Err(_) => tracing::debug!("resigning waits for the disk"),
+    }
+}
+
 /// Renews the lease while this node leads.
 pub(crate) async fn keep(core: std::sync::Arc<Core>) {
     let mut ticks = tokio::time::interval(core.settings.heartbeat);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut changes = core.leadership.subscribe();
     let (mut hung, mut last) = (false, Instant::now());
+    let mut unconfirmed: Option<Instant> = None;
     loop {
         tokio::select! {
             () = core.cancel.cancelled() => return,
@@ -201,9 +225,16 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
                 tracing::info!(%path, "the disk answers again");
             }
         }
-        if leading(&core).is_some() {
-            // Errors need no handling: the lease expires.
-            drop(core.lease.renew(&core).await);
+        match leading(&core) {
+            Some((vote, membership)) if core.lease.renew(&core).await.is_err() => {
+                // The lease expires by itself.
+                let is_due = unconfirmed.get_or_insert_with(Instant::now).elapsed() > core.settings.election_max;
+                if is_due && is_followed_by_minority(&core, &membership) && !disk_hangs(&core) {
+                    unconfirmed = None;
+                    resign(&core, vote).await;
+                }
+            }
+            _ => unconfirmed = None,
         }
         let confirmed = core.lease.held_within(core.settings.election_max);
         core.confirmed.send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);

@@ -21,7 +21,7 @@ use dfs_proto::{
 };
 use futures::future::join_all;
 use group::{Group, LIMIT, open_session, restart};
-use openraft::RaftMetrics;
+use openraft::{RaftMetrics, ServerState};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -479,6 +479,22 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
     assert!(why.contains("another process is"), "{why}");
     back.stop().await;
     group.stop(leader).await;
+    group.open_session().await;
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_reaches_some_nodes_but_no_majority_resigns() {
+    let mut group = Group::start(5).await;
+    group.open_session().await;
+    let leader = group.leader().await;
+    for away in 2..5 {
+        group.stop((leader + away) % 5).await;
+    }
+    let raft = group.handle(leader).core.raft.get().unwrap().clone();
+    let resigned = |metrics: &RaftMetrics<_, _>| metrics.state != ServerState::Leader;
+    raft.wait(Some(LIMIT)).metrics(resigned, "resigns").await.unwrap();
+    group.restart((leader + 2) % 5).await;
     group.open_session().await;
     group.end().await;
 }

@@ -8,12 +8,13 @@
 //!                               a heartbeat
 //! ```
 //!
-//! A node is *accused* when two other storage nodes could not reach it since its last heartbeat, or when anybody could not
-//! and the node has missed a heartbeat. Clients do not count among the two: many of them may be behind the same broken
-//! switch, or repeat what one storage node has told them. An accused node becomes suspect, so that reads and placements avoid
-//! it at once. Only silence makes a node dead: one cut cable between two nodes must not start the copying of a whole
-//! disk. Silence from before this leader began to lead never counts, because it does not know what its predecessor
-//! heard.
+//! A node is *accused* when two other storage nodes could not reach it since its last heartbeat, or when anybody could
+//! not and the node has missed a heartbeat. Clients do not count among the two: many of them may be behind the same
+//! broken switch, or repeat what one storage node has told them. Nor does a node that cannot reach most of those that
+//! send heartbeats: it is more likely to be cut off itself. An accused node becomes suspect, so that reads and
+//! placements avoid it at once. Only silence makes a node dead: one cut cable between two nodes must not start the
+//! copying of a whole disk. Silence from before this leader began to lead never counts, because it does not know what
+//! its predecessor heard.
 //!
 //! A node that repeatedly fails and returns is *flapping*. Its copies count and are read like any others, because they
 //! are just as good. But placements avoid it if there is a choice, for a time that doubles with every return and is
@@ -65,6 +66,8 @@ pub enum Accuser {
 struct Watch {
     heard: Option<Instant>,
     accusers: BTreeSet<Accuser>,
+    /// Which nodes it could not reach itself, and when it last told so.
+    missed: BTreeMap<NodeId, Instant>,
     /// When it was last accused. For a while, placements treat it as recently failed, even if it reports again.
     accused: Option<Instant>,
     /// Whether it announced that it stops: it is suspect until it is heard again.
@@ -113,8 +116,14 @@ impl Detector {
         if accuser == Accuser::Node(node) {
             return;
         }
+        if let Accuser::Node(by) = accuser {
+            self.nodes.entry(by).or_default().missed.insert(node, now);
+        }
+        let is_credible = !matches!(accuser, Accuser::Node(by) if self.is_cut_off(by, now));
         let watch = self.nodes.entry(node).or_default();
-        watch.accused = Some(now);
+        if is_credible {
+            watch.accused = Some(now);
+        }
         if watch.accusers.len() < ACCUSERS_MAX {
             watch.accusers.insert(accuser);
         }
@@ -182,7 +191,7 @@ impl Detector {
         let next = if silence > self.timing.dead && !excused && !is_expected() {
             Health::Dead
         } else if silence > self.timing.suspect
-            || self.is_accused(node, silence)
+            || self.is_accused(node, now)
             || (agreed == Health::Suspect && self.is_unreachable(node, now))
         {
             // A silent dead node stays dead. A new leader, which starts counting from zero, must not revive it.
@@ -198,6 +207,7 @@ impl Detector {
     /// Forgets nodes that are no longer registered.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, _| keep(*node));
+        self.nodes.values_mut().for_each(|watch| watch.missed.retain(|node, _| keep(*node)));
     }
 
     /// Whether a flapping node was accused recently and after its last return. Only for a short time, because it may be
@@ -207,11 +217,30 @@ impl Detector {
         accused && self.recently_accused(node, now) && self.is_held_down(node, now)
     }
 
-    fn is_accused(&self, node: NodeId, silence: Duration) -> bool {
+    fn has_missed_a_beat(&self, node: NodeId, now: Instant) -> bool {
+        self.silence(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
+    }
+
+    /// Whether `node` lately could not reach most of the nodes that send heartbeats, and at least two. Silent nodes say
+    /// nothing about it, because nobody reaches them.
+    fn is_cut_off(&self, node: NodeId, now: Instant) -> bool {
         let Some(watch) = self.nodes.get(&node) else { return false };
-        let missed_a_beat = silence > self.timing.heartbeat + self.timing.heartbeat / 2;
-        let nodes = watch.accusers.iter().filter(|accuser| **accuser != Accuser::Client).count();
-        watch.left || nodes >= 2 || (missed_a_beat && !watch.accusers.is_empty())
+        let beats = |other: NodeId| other != node && self.was_heard(other) && !self.has_missed_a_beat(other, now);
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < self.timing.suspect;
+        let missed = watch.missed.iter().filter(|(other, at)| beats(**other) && is_recent(**at)).count();
+        missed > 1 && missed * 2 > self.nodes.keys().filter(|other| beats(**other)).count()
+    }
+
+    fn is_accused(&self, node: NodeId, now: Instant) -> bool {
+        let Some(watch) = self.nodes.get(&node) else { return false };
+        let counts = |accuser: &&Accuser| match accuser {
+            Accuser::Node(by) => !self.is_cut_off(*by, now),
+            Accuser::Successor => true,
+            Accuser::Client => false,
+        };
+        watch.left
+            || watch.accusers.iter().filter(counts).count() >= 2
+            || (self.has_missed_a_beat(node, now) && !watch.accusers.is_empty())
     }
 }
 
@@ -275,6 +304,38 @@ mod tests {
         detector.heard(N, t0 + secs(3));
         assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(3)), Some(Health::Alive));
         assert!(detector.recently_accused(N, t0 + secs(4)) && !detector.recently_accused(N, t0 + secs(13)));
+    }
+
+    #[test]
+    fn nodes_that_are_cut_off_together_make_nobody_else_suspect() {
+        let long_ago = Instant::now();
+        let (mut detector, t0) = (Detector::new(TIMING, long_ago), long_ago + secs(60));
+        // Dead nodes are not among the many that the two can reach.
+        [NodeId(6), NodeId(7)].into_iter().for_each(|dead| detector.heard(dead, long_ago));
+        let (lost, others) = ([NodeId(2), NodeId(3)], [N, NodeId(4), NodeId(5)]);
+        lost.iter().chain(&others).for_each(|node| detector.heard(*node, t0));
+        for (lost, other) in lost.iter().flat_map(|lost| others.map(|other| (*lost, other))) {
+            detector.accuse(other, Accuser::Node(lost), t0);
+            detector.accuse(lost, Accuser::Node(other), t0);
+        }
+        let judge = |node: &NodeId| detector.judge(*node, Health::Alive, false, t0 + secs(1));
+        assert_eq!(others.each_ref().map(judge), [None; 3]);
+        assert_eq!(lost.each_ref().map(judge), [Some(Health::Suspect); 2]);
+        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect), "a beat was missed");
+    }
+
+    #[test]
+    fn a_node_that_cannot_reach_silent_ones_is_still_believed() {
+        let long_ago = Instant::now();
+        let (mut detector, t0) = (Detector::new(TIMING, long_ago), long_ago + secs(60));
+        let (witnesses, silent) = ([NodeId(2), NodeId(3)], NodeId(4));
+        detector.heard(silent, long_ago);
+        witnesses.iter().chain([&N]).for_each(|node| detector.heard(*node, t0));
+        for witness in witnesses {
+            detector.accuse(silent, Accuser::Node(witness), t0);
+            detector.accuse(N, Accuser::Node(witness), t0);
+        }
+        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), Some(Health::Suspect));
     }
 
     #[test]

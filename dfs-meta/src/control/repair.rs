@@ -57,6 +57,8 @@ const MOVE_DIVISOR: u32 = 4;
 /// Bytes per second for moves if repairs have no limit. Nobody waits for a move, so most of the network is left to
 /// programs.
 const MOVE_BYTES_PER_S: u64 = 100 << 20;
+/// How often the lease of a job can double. At 35 KB/s, a chunk of the default size then still arrives in time.
+const LEASE_DOUBLINGS_MAX: u32 = 2;
 /// A chunk waits for a busy node until that node has received nothing for the lease of a job, divided by this number. A
 /// node that takes jobs and completes none is thus passed over for most of the time that its jobs take to expire.
 const WAIT_DIVISOR: u32 = 3;
@@ -115,6 +117,8 @@ pub struct Job {
     pub made: bool,
     /// When it was planned or issued.
     since: Instant,
+    /// Time after that in which it must be done.
+    pub lease: Duration,
 }
 
 /// Why a job failed.
@@ -328,7 +332,7 @@ impl Planner {
         if self.is_in_work(need.chunk) || !is_free {
             return false;
         }
-        let Some(source) = self.source(need.chunk, &redundancy, now, rng) else { return false };
+        let Some(source) = self.source(need.chunk, &redundancy, rng) else { return false };
         self.move_throttle.spend(need.length);
         self.insert(need, Route { source, target, copies: redundancy.copies, urgent: false, moving: true }, now);
         true
@@ -381,7 +385,7 @@ impl Planner {
             .jobs
             .values()
             .filter_map(|job| {
-                let late = now.saturating_duration_since(job.since) > self.settings.lease_of(job.length);
+                let late = now.saturating_duration_since(job.since) > job.lease;
                 (late || !usable(job)).then_some((job.id, late && job.issued))
             })
             .collect();
@@ -389,7 +393,7 @@ impl Planner {
         for (id, timed_out) in gone {
             let Some(job) = self.remove(id) else { continue };
             if timed_out {
-                let message = format!("no result within {:?}", self.settings.lease_of(job.length));
+                let message = format!("no result within {:?}", job.lease);
                 let cause = Cause { code: ErrorCode::TimedOut, message };
                 self.loads.shrink(job.source, job.length);
                 self.loads.refused(job.target, now);
@@ -525,7 +529,7 @@ impl Planner {
         let job = self.remove(id)?;
         if let Some(cause) = failure {
             // The source gives up a job when its lease ends, usually before that is noticed here.
-            if now.saturating_duration_since(job.since) >= self.settings.lease_of(job.length) {
+            if now.saturating_duration_since(job.since) >= job.lease {
                 self.loads.shrink(job.source, job.length);
             }
             // These are faults of the copy that was to be sent.
@@ -604,7 +608,7 @@ impl Planner {
         if !urgent && !self.has_capacity() {
             return Err(Verdict::Busy);
         }
-        let source = self.source(need.chunk, &redundancy, now, rng).ok_or(Verdict::Busy)?;
+        let source = self.source(need.chunk, &redundancy, rng).ok_or(Verdict::Busy)?;
         let target = self.target(need, candidates, wanted, urgent, now, rng)?;
         Ok(Route { source, target, copies, urgent, moving: false })
     }
@@ -658,8 +662,9 @@ impl Planner {
         let id = self.counter;
         let Need { chunk, length, sha256, .. } = *need;
         let Route { source, target, copies, urgent, moving } = route;
-        let (issued, made) = (false, false);
-        let job = Job { id, chunk, length, sha256, source, target, copies, urgent, moving, issued, made, since: now };
+        let (issued, made, lease) = (false, false, self.lease(need, target));
+        let job =
+            Job { id, chunk, length, sha256, source, target, copies, urgent, moving, issued, made, since: now, lease };
         self.loads.add(&job);
         self.jobs.insert(id, job);
         self.by_chunk.insert(chunk, id);
@@ -667,6 +672,14 @@ impl Planner {
         self.moving += usize::from(moving);
         let progress = if moving { &mut self.move_progress } else { &mut self.progress };
         progress.begin(now);
+    }
+
+    /// Time for a copy on `target`. It doubles with each attempt that was too slow, because the only way there may be a
+    /// bad link between two sites.
+    fn lease(&self, need: &Need, target: NodeId) -> Duration {
+        let too_slow = self.pauses.get(&(need.chunk, target)).filter(|pause| pause.cause.code == ErrorCode::TimedOut);
+        let doublings = too_slow.map_or(0, |pause| pause.failures.min(LEASE_DOUBLINGS_MAX));
+        self.settings.lease_of(need.length) * (1 << doublings)
     }
 
     fn remove(&mut self, id: u64) -> Option<Job> {
@@ -680,16 +693,20 @@ impl Planner {
         Some(job)
     }
 
-    /// The source with the least to send. A source that recently failed for this chunk is chosen only if there is no
-    /// other. When all streams are in use, no further node becomes a source, except for urgent copies.
-    fn source<R: Rng>(&self, chunk: ChunkId, redundancy: &Redundancy<'_>, now: Instant, rng: &mut R) -> Option<NodeId> {
+    /// The source that failed least for this chunk, and of several the one with the least to send. The failures count
+    /// longer than their pauses, because the way from one source to the only target may be cut for good. When all
+    /// streams are in use, no further node becomes a source, except for urgent copies.
+    fn source<R: Rng>(&self, chunk: ChunkId, redundancy: &Redundancy<'_>, rng: &mut R) -> Option<NodeId> {
         let urgent = redundancy.urgent;
         let no_more = !urgent && self.loads.sources() >= self.limits.streams_total as usize;
         redundancy
             .sources
             .iter()
             .filter(|c| self.loads.can_send(c.id, urgent) && (!no_more || self.loads.has_jobs(c.id)))
-            .map(|c| (self.is_paused(chunk, c.id, now), self.loads.sending(c.id), rng.random::<u32>(), c.id))
+            .map(|c| {
+                let failures = self.pauses.get(&(chunk, c.id)).map_or(0, |pause| pause.failures);
+                (failures, self.loads.sending(c.id), rng.random::<u32>(), c.id)
+            })
             .min()
             .map(|(.., id)| id)
     }

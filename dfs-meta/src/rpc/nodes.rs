@@ -111,7 +111,6 @@ impl Service {
     }
 
     fn orders_to_wire(&self, orders: Orders) -> v1::HeartbeatResponse {
-        let settings = self.control.settings();
         let repair = orders.repair.into_iter().map(|(job, target_address)| v1::RepairJob {
             job_id: job.id,
             chunk_id: id_bytes(job.chunk.as_bytes()),
@@ -119,7 +118,7 @@ impl Service {
             sha256: id_bytes(&job.sha256),
             target: job.target.0,
             target_address,
-            lease_ms: millis(settings.repair.lease_of(job.length)),
+            lease_ms: millis(job.lease),
             urgent: job.urgent,
         });
         v1::HeartbeatResponse {

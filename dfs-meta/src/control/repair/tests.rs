@@ -443,6 +443,39 @@ fn a_lost_job_is_issued_again_and_a_failed_target_gets_a_pause() {
     assert_eq!(bench.consider(&need), Verdict::Planned);
 }
 
+/// The only possible target can be reached from one of the two sources.
+#[test]
+fn a_source_that_cannot_reach_the_only_target_is_not_chosen_again() {
+    let mut bench = Bench::new(&[Alive, Alive, Dead, Alive]);
+    // Several chunks, because a choice at random would be right for one in two.
+    for n in 0..16 {
+        let mut attempt = |failure: Option<Cause>| {
+            assert_eq!(bench.consider(&need(n, &[1, 2, 3])), Verdict::Planned);
+            let job = bench.planner.job_of(chunk(n)).expect("planned").clone();
+            bench.planner.finish(job.id, failure.as_ref(), bench.now);
+            // Both pauses are over.
+            bench.pass(20);
+            job.source
+        };
+        let failed = attempt(Some(cause(ErrorCode::Indeterminate)));
+        assert_ne!(attempt(None), failed, "the other one has not failed");
+    }
+}
+
+#[test]
+fn a_copy_over_a_slow_link_gets_more_time_with_each_attempt() {
+    let mut bench = Bench::new(&[Alive, Dead, Dead, Alive]);
+    let lease = settings().lease;
+    for factor in [1, 2, 4, 4] {
+        assert_eq!(bench.consider(&need(1, &[1, 2, 3])), Verdict::Planned);
+        bench.planner.issue(NodeId(1), bench.now, |_| true);
+        assert_eq!(bench.planner.jobs().next().expect("planned").lease, lease * factor);
+        assert!(bench.pass((lease * factor).as_secs()).is_empty());
+        assert_eq!(bench.pass(1).len(), 1, "its time is over");
+        bench.pass(60);
+    }
+}
+
 #[test]
 fn jobs_of_a_node_that_died_are_planned_anew_at_once() {
     let mut bench = Bench::new(&[Alive, Alive, Dead, Alive, Alive]);

@@ -98,12 +98,16 @@ fn stored(sheet: &mut Sheet<'_>, counters: &Counters) {
 
 fn storage(sheet: &mut Sheet<'_>, control: &control::Handle, nodes: &[Node]) -> Result<(), RpcError> {
     let figures = control.figures(nodes)?;
-    let label = |node: &Node| [("node", node.name.clone())];
+    // A node that lost its disk has a successor with the same name.
+    let label = |node: &Node| [("node", node.name.clone()), ("id", node.id.to_string())];
     let each = || nodes.iter().zip(&figures);
     sheet.gauges(
         "dfs_node_state",
         "1 for the state that the storage node is in",
-        nodes.iter().map(|node| ([("node", node.name.clone()), ("state", node.state().to_string())], 1_u64)),
+        nodes.iter().map(|node| {
+            let [name, id] = label(node);
+            ([name, id, ("state", node.state().to_string())], 1_u64)
+        }),
     );
     sheet.gauges(
         "dfs_node_silent_seconds",

@@ -87,9 +87,10 @@ fn agree(page: &Page, status: &Value) -> Result<()> {
     same("dfs_repair_lacking_copies", &status["repair"]["lacking_copies"])?;
     for node in status["nodes"].as_array().context("nodes")? {
         let (name, state) = (node["name"].as_str().context("name")?, node["state"].as_str().context("state")?);
-        same(&format!("dfs_node_used_bytes{{node=\"{name}\"}}"), &node["used_bytes"])?;
-        same(&format!("dfs_node_capacity_bytes{{node=\"{name}\"}}"), &node["capacity_bytes"])?;
-        ensure!(page.get(&format!("dfs_node_state{{node=\"{name}\",state=\"{state}\"}}"))? == 1.0);
+        let labels = format!("node=\"{name}\",id=\"{}\"", node["id"]);
+        same(&format!("dfs_node_used_bytes{{{labels}}}"), &node["used_bytes"])?;
+        same(&format!("dfs_node_capacity_bytes{{{labels}}}"), &node["capacity_bytes"])?;
+        ensure!(page.get(&format!("dfs_node_state{{{labels},state=\"{state}\"}}"))? == 1.0);
     }
     Ok(())
 }
@@ -129,10 +130,13 @@ fn metrics_say_what_the_status_says() -> Result<()> {
 
     every_name_is_documented(&addresses, &at_mount)?;
 
+    let status = cluster.status()?;
+    let node = status["nodes"].as_array().into_iter().flatten().find(|node| node["name"] == "storage-1");
+    let dead = format!("dfs_node_state{{node=\"storage-1\",id=\"{}\",state=\"dead\"}}", node.context("listed")?["id"]);
     cluster.kill("storage-1")?;
     wait::until("storage-1 is dead", || {
         let page = Page::fetch(&addresses["meta-1"]);
-        page.is_ok_and(|page| page.get("dfs_node_state{node=\"storage-1\",state=\"dead\"}").is_ok())
+        page.is_ok_and(|page| page.get(&dead).is_ok())
     })?;
     until_they_agree(&cluster, &addresses["meta-1"])?;
     ensure!(Page::fetch(&addresses["meta-1"])?.get("dfs_chunks_under_replicated")? == 3.0);

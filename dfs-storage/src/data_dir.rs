@@ -368,13 +368,14 @@ impl DataDir {
             return Ok(());
         }
         let Err(source) = write_file(&self.path, IDENTITY, text.as_bytes()) else { return Ok(()) };
-        // Only the mount points are outdated. A full disk must stay usable, so that it can be read and emptied.
+        // Only the name or the mount points are outdated. A full disk must stay usable, so that it can be read and
+        // emptied.
         let is_detail = toml::from_str(&present).is_ok_and(|present| {
-            toml::to_string(&IdentityFile { mounts: self.mounts.clone(), ..present })
+            toml::to_string(&IdentityFile { name: self.name.clone(), mounts: self.mounts.clone(), ..present })
                 .is_ok_and(|present| present == text)
         });
         if is_detail {
-            tracing::warn!(path = %path.display(), error = %source, "cannot save where the disks are mounted");
+            tracing::warn!(path = %path.display(), error = %source, "cannot save the name and the mount points");
             return Ok(());
         }
         Err(DataDirError::Io { action: "write", path, source })

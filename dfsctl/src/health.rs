@@ -373,7 +373,8 @@ impl Status {
             .iter()
             .filter(|node| node.state == "suspect" && node.chunk_count > 0 && node.maintenance_until_ns == 0)
         {
-            problems.push(format!("{} is suspect{}: silent for {}", node.name, node.since(), seconds(node.silent_ms)));
+            let why = node.silence(self.settings.suspect_ms);
+            problems.push(format!("{} is suspect{}: {why}", node.name, node.since()));
         }
         let losing = self.nodes.iter().filter(|node| node.serves() && node.counts_losses);
         problems.extend(losing.map(|node| {
@@ -484,7 +485,7 @@ impl Status {
         let silent: Vec<&str> =
             self.nodes.iter().filter(|node| node.state == "suspect").map(|node| node.name.as_str()).collect();
         if !silent.is_empty() {
-            text += &format!(" (not counting the copies on {}, silent at the moment)", silent.join(" and "));
+            text += &format!(" (not counting the copies on {}, suspect at the moment)", silent.join(" and "));
         }
         text
     }

@@ -291,8 +291,9 @@ impl Picture {
     /// The problems of the file or, if there are none, the number of its chunks and copies.
     fn reasons(&self, check: &Check, status: &Status) -> Vec<String> {
         let mut reasons = self.chunk_reasons(check);
-        for Holder { node: Node { name, state, silent_ms, .. }, copies, .. } in self.unwell() {
-            reasons.push(format!("{name} with {copies} copies is {state}, silent for {}", seconds(*silent_ms)));
+        for Holder { node, copies, .. } in self.unwell() {
+            let why = node.silence(status.settings.suspect_ms);
+            reasons.push(format!("{} with {copies} copies is {}: {why}", node.name, node.state));
         }
         reasons.extend(self.slow().map(Holder::slowness));
         if !status.meta.quorum {

@@ -199,6 +199,16 @@ impl Node {
         }
     }
 
+    /// Why the node is suspect or dead. `suspect_ms` is the silence after which a node is suspect.
+    #[must_use]
+    pub(crate) fn silence(&self, suspect_ms: u64) -> String {
+        if self.state == "suspect" && self.silent_ms < suspect_ms {
+            // Its heartbeats arrive at the metadata.
+            return "it has just stopped, or other storage nodes cannot reach it".to_owned();
+        }
+        format!("silent for {}", seconds(self.silent_ms))
+    }
+
     /// The state for a table. The admin state follows in brackets if it adds something.
     #[must_use]
     pub(crate) fn state_words(&self) -> String {

@@ -6,9 +6,9 @@
 //! [`config::ClientArgs`] describes its options, so that all programs name them alike.
 //!
 //! Modules: `cluster` (leader, retry, session), `meta` (namespace), `chunk` (transfers from and to storage nodes),
-//! `write`, `read`, `clock` (the cluster's time), `watch` (changes made by other clients), `handover` (state for the next process after a crash),
-//! `cancellation` (whether a program still waits), `budget`, `transfer` (upload, download and copies), `fsck` (compares storage nodes with the metadata), `mounts`
-//! (status of the mounts of this machine).
+//! `write`, `read`, `clock` (the cluster's time), `watch` (changes made by other clients), `handover` (state for the
+//! next process after a crash), `cancellation` (whether a program still waits), `budget`, `transfer` (upload, download
+//! and copies), `fsck` (compares storage nodes with the metadata), `mounts` (status of the mounts of this machine).
 
 pub mod cancellation;
 pub mod config;

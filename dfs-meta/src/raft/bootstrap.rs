@@ -182,7 +182,13 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
     let raft = start_raft(core).await?;
     become_member(core);
     let me = core.settings.me.raft_id;
-    if core.settings.peers.iter().all(|peer| peer.raft_id >= me) {
+    if let Some(first) = core.settings.peers.iter().min_by_key(|peer| peer.raft_id).filter(|peer| peer.raft_id < me) {
+        tracing::info!(
+            first = first.name,
+            address = first.address,
+            "the node with the lowest number forms the cluster"
+        );
+    } else {
         tracing::info!(members = core.settings.peers.len(), "forming the cluster");
         match raft.initialize(core.initial_members()).await {
             // Another node's membership arrived first.
@@ -239,7 +245,11 @@ fn recovered<'a>(core: &Core, answers: &'a [(String, HelloResponse)]) -> Result<
     let initialized: Vec<_> = answers.iter().map(|(_, hello)| hello).filter(|hello| hello.initialized).collect();
     let term = initialized.iter().map(|hello| hello.term).max().unwrap_or(0);
     if initialized.is_empty() {
-        return Err("no member of a cluster answers".into());
+        let asked: Vec<_> = core.addresses().into_iter().collect();
+        return Err(format!(
+            "no member of a cluster answers at {}; name the present ones with --join",
+            asked.join(", ")
+        ));
     }
     let leader = initialized.iter().find(|hello| hello.leading && hello.term == term);
     let leader = leader.ok_or("there is no leader at the moment")?;

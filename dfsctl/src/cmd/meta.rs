@@ -196,7 +196,7 @@ fn status(context: &Context) -> Result<(), Failure> {
     };
     if !answers.iter().filter_map(|answer| answer.result.as_ref().ok()).any(serves) {
         return Err(Failure::unhealthy("no metadata node leads a majority, so nothing is served")
-            .hint("start the metadata nodes that are down, with their data directories; a second after a majority is up, one of them becomes the leader"));
+            .hint("start the metadata nodes that are down, with their data directories; a second after a majority is up, one of them becomes the leader. A new cluster also needs the one with the lowest number"));
     }
     Ok(())
 }

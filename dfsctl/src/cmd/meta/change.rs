@@ -43,7 +43,10 @@ pub(super) fn add(context: &Context, name: &str, address: &str, replaces: Option
         Some(old) => out.line(format!("{name} at {address} is now a metadata node; {old} no longer is one"))?,
         None => out.line(format!("{name} at {address} is now a metadata node"))?,
     }
-    out.note("add it to --meta of new clients and storage nodes; running ones learn of it within 20 seconds");
+    out.note(
+        "running clients and storage nodes learn of it within 20 seconds; also add it to the addresses in fstab, \
+         storage.toml and the meta.toml of the others, from which they start",
+    );
     out.note(
         "a metadata node that formed the cluster alone needs `join` instead of `peers` in its meta.toml from now on",
     );

@@ -69,7 +69,7 @@ pub use read::{DirEntry, DirPage, FileLayout};
 pub use rebalance::{Rebalance, RebalanceChange};
 pub use record::{Admin, Chunk, Counters, DoomedOn, Node, Pending, Reason, Session, Trashed};
 pub use restore::Restored;
-pub use risk::{Figure, Risk};
+pub use risk::{Figure, Risk, Risks};
 pub use snapshot::SnapshotError;
 pub use state::State;
 pub use weight::Leaving;

@@ -4,6 +4,7 @@
 //! - a leader answers and a majority of the metadata voters is reachable,
 //! - every chunk that a file references has all its live copies (none is under-replicated, endangered or missing); new
 //!   chunks whose last copies are on their way do not matter, because there are always some while files are written,
+//! - no such chunk has all its live copies on silent nodes, even if these are in maintenance,
 //! - enough storage nodes accept new chunks for a write to be acknowledged,
 //! - it is known which copies were lost with a failed disk, and
 //! - no storage node that holds chunks is suspect outside of maintenance: its copies still count, but may turn out to
@@ -130,6 +131,8 @@ pub struct Chunks {
     pub endangered: u64,
     /// Chunks without any copy.
     pub missing: u64,
+    /// Chunks whose live copies are all on silent nodes.
+    pub unreadable: u64,
     /// Chunks counted in `full` that need copies elsewhere because nodes are being drained.
     pub moving: u64,
 }
@@ -279,6 +282,7 @@ impl Status {
                 arriving: wire.arriving.min(chunks.under_replicated),
                 endangered: chunks.endangered,
                 missing: chunks.missing,
+                unreadable: wire.unreadable,
                 moving: chunks.moving,
             }),
             copies: wire
@@ -327,6 +331,8 @@ impl Status {
     pub fn next_step(&self) -> &'static str {
         if self.chunks.unwrap_or_default().missing > 0 {
             "bring back the storage nodes or disks that are away; `dfsctl fsck` names the files"
+        } else if self.chunks.unwrap_or_default().unreadable > 0 {
+            "bring back the storage nodes that are silent: see `dfsctl nodes`"
         } else if self.refuses_writes && self.has_emptier_nodes() {
             "`dfsctl rebalance start` moves chunks from the full storage nodes to the others"
         } else if self.refuses_writes {
@@ -356,6 +362,10 @@ impl Status {
         }
         if chunks.missing > 0 {
             problems.push(format!("{} missing: no live copy is known", counted(chunks.missing, "chunk")));
+        }
+        if chunks.unreadable > 0 {
+            let chunks = counted(chunks.unreadable, "chunk");
+            problems.push(format!("{chunks} unreadable: every live copy is on a silent node"));
         }
         if chunks.endangered > 0 {
             problems.push(format!("{} endangered: one live copy is left", counted(chunks.endangered, "chunk")));

@@ -43,6 +43,15 @@ pub struct Risk {
     pub endangered: Figure,
 }
 
+/// What is at stake if the nodes that are silent now do not return.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Risks {
+    /// The figures of each node whose loss would have consequences.
+    pub by_node: BTreeMap<NodeId, Risk>,
+    /// Chunks of files whose live copies are all on silent nodes.
+    pub unreadable: u64,
+}
+
 /// What depends on the copies on one node, whether or not the node is dead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Ties {
@@ -158,8 +167,8 @@ impl State {
 
     /// Like [`State::kept_risks`], but if currently silent nodes do not return. Visits every chunk on them.
     #[must_use]
-    pub fn risks(&self) -> BTreeMap<NodeId, Risk> {
-        let mut risks = self.kept_risks();
+    pub fn risks(&self) -> Risks {
+        let (mut risks, mut unreadable) = (self.kept_risks(), 0);
         let is_silent = |node: &NodeId| self.node(*node).is_some_and(|node| node.health == Health::Suspect);
         for silent in self.nodes().filter(|node| is_silent(&node.id) && node.share() != Share::Lost) {
             for (id, chunk) in self.chunks_on(silent.id, None).filter_map(|id| Some((id, self.chunk(id)?))) {
@@ -169,6 +178,7 @@ impl State {
                     continue;
                 }
                 let answering = live().filter(|node| !is_silent(node)).count();
+                unreadable += u64::from(answering == 0);
                 for node in live() {
                     let risk = risks.entry(*node).or_default();
                     for (left, enter) in
@@ -184,6 +194,6 @@ impl State {
             }
         }
         risks.retain(|_, risk| *risk != Risk::default());
-        risks
+        Risks { by_node: risks, unreadable }
     }
 }

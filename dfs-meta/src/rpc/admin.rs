@@ -10,7 +10,7 @@ use dfs_proto::{
 use super::{Service, drain::count_to_wire, invalid, repair::figures_to_wire, session::millis, trash::retention_ms};
 use crate::{
     control::{Held, NodeFigures},
-    fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk},
+    fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk, Risks},
     raft::MemberStatus,
 };
 
@@ -45,8 +45,8 @@ impl Service {
             })
             .await?;
         let arriving = self.control.arriving(&state)?;
-        let risks = self.risks.risks(state).await;
-        let risks: Vec<Risk> = nodes.iter().map(|node| risks.get(&node.id).copied().unwrap_or_default()).collect();
+        let Risks { by_node, unreadable } = self.risks.risks(state).await;
+        let risks: Vec<Risk> = nodes.iter().map(|node| by_node.get(&node.id).copied().unwrap_or_default()).collect();
         let figures = self.control.figures(&nodes)?;
         let disks = self.control.disks(&nodes)?;
         let rests = nodes.iter().map(|node| self.control.rests(node)).collect::<Result<Vec<_>, _>>()?;
@@ -78,6 +78,7 @@ impl Service {
                 .collect(),
             chunks: Some(chunks_to_wire(counters)),
             arriving,
+            unreadable,
             inodes: counters.inodes,
             sessions: counters.sessions,
             pending_files: counters.pending,

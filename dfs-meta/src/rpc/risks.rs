@@ -2,7 +2,6 @@
 //! these nodes. So it is done in the background, once for all requests, and not repeated right away.
 
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -10,21 +9,18 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::NodeId;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
 
-use crate::fsm::{Risk, State};
+use crate::fsm::{Risks, State};
 
 /// Figures are reused for this long, or for ten times as long as it took to count them if that is longer.
 const FIGURES_TTL_MIN: Duration = Duration::from_millis(200);
 /// How long a request waits for new figures. After that it gets the previous ones or, if there are none, figures that
 /// include the copies on silent nodes.
 const FIGURES_WAIT_MAX: Duration = Duration::from_secs(2);
-
-type Risks = BTreeMap<NodeId, Risk>;
 
 #[derive(Debug)]
 struct Counted {
@@ -44,9 +40,9 @@ impl Counting {
         Arc::new(Self { last: watch::Sender::new(None), is_under_way: AtomicBool::new(false) })
     }
 
-    /// The figures of each node whose loss would have consequences.
+    /// The figures of `state`, or those that were counted last.
     pub(super) async fn risks(self: &Arc<Self>, state: State) -> Risks {
-        let kept = state.kept_risks();
+        let kept = Risks { by_node: state.kept_risks(), unreadable: 0 };
         if !state.has_silent_nodes() {
             return kept;
         }

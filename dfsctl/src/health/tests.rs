@@ -176,6 +176,14 @@ fn a_suspect_node_with_chunks_leaves_the_data_in_doubt() {
 }
 
 #[test]
+fn maintenance_does_not_excuse_chunks_that_cannot_be_read() {
+    let status = Status::new(v1::ClusterStatusResponse { unreadable: 2, ..good() });
+    assert!(!status.healthy);
+    assert_eq!(status.problems, ["2 chunks unreadable: every live copy is on a silent node"]);
+    assert!(status.next_step().starts_with("bring back"), "{}", status.next_step());
+}
+
+#[test]
 fn decisions_of_an_administrator_are_remarks_and_say_how_far_they_are() {
     let mut wire = good();
     wire.nodes[0] = v1::NodeStatus {

@@ -61,7 +61,7 @@ fn the_last_copies_on_draining_nodes_are_at_risk_and_not_lost() {
     lab.set_health(3, Health::Dead);
     let figures = lab.state.counters();
     assert_eq!((figures.missing, figures.endangered, figures.lacking_copies), (0, 1, 3));
-    assert_eq!(lab.state.risks()[&NodeId(1)].lost.chunks, 1);
+    assert_eq!(lab.state.risks().by_node[&NodeId(1)].lost.chunks, 1);
     assert_eq!(lab.state.under_replicated(None).next(), Some((1, chunk_id(1))), "before all others");
     lab.set_health(1, Health::Dead);
     assert_eq!((lab.state.counters().missing, lab.state.rests(NodeId(1)).chunks), (1, 0));
@@ -154,7 +154,7 @@ fn copies_on_silent_nodes_are_not_relied_on() {
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1]);
     let lost_and_endangered = |lab: &Lab| {
-        let risks = lab.state.risks();
+        let risks = lab.state.risks().by_node;
         [1, 2, 3].map(|n| {
             let risk = risks.get(&NodeId(n)).copied().unwrap_or_default();
             (risk.lost.chunks, risk.endangered.chunks)

@@ -71,3 +71,22 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
+    let cluster = Cluster::start(quick()).await;
+    let mut client = Client::open(&cluster, 1).await;
+    let mut nodes = Nodes::start(&cluster, 3).await;
+    nodes.store(&mut client, "f", 3).await;
+    for node in &mut nodes.0 {
+        let (name, verb) = (format!("storage-{}", node.number), v1::NodeVerb::Maintenance.into());
+        let request = v1::ChangeNodeRequest { node: name, verb, for_ms: 3_600_000, ..Default::default() };
+        cluster.admin().change_node(request).await.expect("is taken");
+        node.leave().await;
+    }
+    nodes.until(&cluster, &[1, 2, 3], |status| status.unreadable == 1).await;
+    nodes.0[0].incarnation += 1;
+    nodes.0[0].register().await;
+    nodes.until(&cluster, &[2, 3], |status| status.unreadable == 0).await;
+    cluster.stop().await;
+}

@@ -35,7 +35,7 @@ pub enum Verb {
     EndMaintenance,
     /// Remove it for good.
     Remove {
-        /// Whether to remove it even if data is lost.
+        /// Whether to remove it even if data is endangered or, provided that the node does not answer, lost.
         lose: bool,
     },
 }
@@ -76,8 +76,9 @@ impl Handle {
     /// obstacles. In these cases `done` is false.
     ///
     /// # Errors
-    /// No node or several nodes have that name; the refusals of the state machine; the errors of
-    /// [`crate::raft::Handle::read`] and [`crate::raft::Handle::propose`].
+    /// No node or several nodes have that name; a node that answers is to be removed with the last copies of chunks;
+    /// the refusals of the state machine; the errors of [`crate::raft::Handle::read`] and
+    /// [`crate::raft::Handle::propose`].
     pub async fn change_node(&self, name: &str, verb: Verb, dry_run: bool) -> Result<Outlook, RpcError> {
         let state = self.inner.raft.read(State::clone).await?;
         let node = find(&state, name)?.clone();
@@ -109,6 +110,10 @@ impl Handle {
                 let of = "part of files that are being written: wait until these are closed";
                 outlook.obstacles.push(format!("is not drained yet: {written} chunks on it are {of}"));
             }
+        }
+        if matches!(verb, Verb::Remove { lose: true }) {
+            // Not in `state`, because the forecast may have taken seconds.
+            self.inner.raft.peek(|latest| check_loss(latest, &outlook))?;
         }
         let is_refused = matches!(verb, Verb::Remove { lose: false }) && !outlook.obstacles.is_empty();
         if dry_run || is_refused {
@@ -178,6 +183,20 @@ impl Handle {
         }
         Ok(())
     }
+}
+
+/// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
+/// accepted them, and a request does not tell what was seen.
+fn check_loss(state: &State, outlook: &Outlook) -> Result<(), RpcError> {
+    let (Node { id, name, .. }, lost) = (&outlook.node, outlook.impact.lost.chunks);
+    if lost == 0 || state.node(*id).is_none_or(|node| node.health != Health::Alive) {
+        return Ok(());
+    }
+    let message = format!(
+        "storage node {name} (number {id}) answers, and has the only readable copies of {lost} chunks: drain it to \
+         keep them, or stop it first to give them up"
+    );
+    Err(RpcError::new(ErrorCode::NotPermitted, message))
 }
 
 fn action(verb: Verb, now_ns: i64) -> Action {

@@ -135,8 +135,11 @@ pub(super) fn run(context: &Context, args: &Node) -> Result<(), Failure> {
     };
     // A node that has replaced this one may have the same name, so the command names it as this one did.
     let asked = escape(request.node.as_bytes());
+    let is_silent = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
+    let loses = answer.impact.as_ref().and_then(|impact| impact.lost).is_some_and(|lost| lost.chunks > 0);
+    let when = if loses && !is_silent { "once it is stopped, " } else { "" };
     Err(Failure::of(ErrorCode::NotPermitted, format!("{name} {what}: it {}", answer.obstacles.join("; it ")))
-        .hint(format!("{first}; `dfsctl node remove {asked} --lose` removes it anyway and accepts the losses")))
+        .hint(format!("{first}; {when}`dfsctl node remove {asked} --lose` removes it anyway and accepts the losses")))
 }
 
 fn name_of(answer: &v1::ChangeNodeResponse) -> String {

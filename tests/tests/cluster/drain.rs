@@ -302,9 +302,15 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
     );
     ensure!(node(&cluster, "storage-3")?["state"] == "alive", "a refusal changes nothing");
 
+    let output = refused(&cluster, &["node", "remove", "storage-3", "--lose"])?;
+    ensure!(output.stderr.contains("answers, and has the only readable copies of 6 chunks"), "{output:?}");
+    cluster.stop("storage-3")?;
+    wait::until("storage-3 is silent", || node(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive"))?;
+
     // The dead node has the same chunks, but they count as lost when the last live node is removed.
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--lose"])?;
     ensure!(words.contains("LOST: /f0") && words.contains("storage-3 was removed"), "{words}");
+    cluster.start("storage-3")?;
     ensure!(!cluster.node("storage-3").wait_exit()?.success());
     let removed = events(&cluster, "node-removed")?;
     ensure!(

@@ -90,3 +90,27 @@ async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
     nodes.until(&cluster, &[2, 3], |status| status.unreadable == 0).await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
+    let cluster = Cluster::start(quick()).await;
+    let mut client = Client::open(&cluster, 1).await;
+    let mut nodes = Nodes::start(&cluster, 3).await;
+    nodes.store(&mut client, "f", 3).await;
+    let remove = async |lose: bool| {
+        let verb = v1::NodeVerb::Remove.into();
+        let request = v1::ChangeNodeRequest { node: "storage-1".into(), verb, lose, ..Default::default() };
+        cluster.admin().change_node(request).await
+    };
+    for node in &mut nodes.0 {
+        node.leave().await;
+    }
+    let shown = remove(false).await.expect("answers").into_inner();
+    assert_eq!((shown.done, shown.impact.map(|impact| impact.lost_files)), (false, Some(1)));
+    nodes.0[0].incarnation += 1;
+    nodes.0[0].register().await;
+    assert_eq!(code(remove(true).await), ErrorCode::NotPermitted);
+    nodes.0[0].leave().await;
+    assert!(remove(true).await.expect("it is silent again").into_inner().done);
+    cluster.stop().await;
+}

@@ -19,7 +19,7 @@
 //! queue and streams, and the throttle does not apply to them.
 //!
 //! If only busy nodes would keep the copies of a chunk in different failure domains, the chunk waits for one of them,
-//! as long as they go on taking copies. An endangered chunk does not wait.
+//! as long as they go on taking copies and have room. An endangered chunk does not wait.
 
 mod load;
 pub mod progress;
@@ -210,6 +210,9 @@ pub struct Planner {
     move_progress: Progress,
     first_seen: HashMap<ChunkId, (Instant, Instant)>,
     pauses: BTreeMap<(ChunkId, NodeId), Pause>,
+    /// When each node last had no room for a copy. Its reports add up the free space of its disks, so they may show
+    /// room for a chunk that fits on none of them.
+    no_space: BTreeMap<NodeId, Instant>,
     progress: Progress,
 }
 
@@ -230,6 +233,7 @@ impl Planner {
             move_progress: Progress::default(),
             first_seen: HashMap::new(),
             pauses: BTreeMap::new(),
+            no_space: BTreeMap::new(),
             progress: Progress::default(),
         }
     }
@@ -536,6 +540,9 @@ impl Planner {
             if !matches!(cause.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
                 self.loads.refused(job.target, now);
             }
+            if cause.code == ErrorCode::NoSpace {
+                self.no_space.insert(job.target, now);
+            }
             self.pause(job.chunk, job.target, cause, now);
             self.pause(job.chunk, job.source, cause, now);
             if let Some(pause) = self.pauses.get_mut(&(job.chunk, job.source)) {
@@ -730,12 +737,13 @@ impl Planner {
     }
 
     /// Whether `node`, which cannot take a copy of this chunk now, will probably take one soon: it is receiving others,
-    /// and has failed for this chunk at most once, a moment ago.
+    /// has not lacked room lately, and has failed for this chunk at most once, a moment ago.
     fn is_soon_ready(&self, need: &Need, node: NodeId, now: Instant) -> bool {
         let patience = self.settings.lease_of(need.length) / WAIT_DIVISOR;
         let is_recent = |at: Instant| now.saturating_duration_since(at) < patience;
         let pause = self.pauses.get(&(need.chunk, node)).filter(|pause| pause.until > now);
         self.progress.lasts(now) < WAIT_MAX
+            && !self.no_space.get(&node).copied().is_some_and(is_recent)
             && self.loads.receives_since(node).is_none_or(is_recent)
             && pause.is_none_or(|pause| pause.failures == 1 && is_recent(pause.last))
     }

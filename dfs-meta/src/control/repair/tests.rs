@@ -187,6 +187,21 @@ fn no_copy_waits_for_long_for_a_node_that_takes_none() {
 }
 
 #[test]
+fn no_copy_waits_for_a_node_whose_disks_have_room_only_together() {
+    let mut bench = lost_in_the_third_rack();
+    let target = |bench: &mut Bench, n| {
+        assert_eq!(bench.consider(&lost(n)), Verdict::Planned);
+        bench.planner.job_of(chunk(n)).expect("planned").target
+    };
+    assert_eq!(target(&mut bench, 0), NodeId(6));
+    let job = bench.planner.job_of(chunk(0)).expect("planned").id;
+    bench.planner.finish(job, Some(&cause(ErrorCode::NoSpace)), bench.now);
+    assert_ne!(target(&mut bench, 0), NodeId(6), "it does not wait for the end of its pause");
+    assert_eq!(target(&mut bench, 1), NodeId(6), "one at a time is tried, because it may fit");
+    assert_ne!(target(&mut bench, 2), NodeId(6), "the others do not queue up behind it");
+}
+
+#[test]
 fn a_failure_long_ago_does_not_keep_copies_from_waiting() {
     let mut bench = lost_in_the_third_rack();
     assert_eq!(bench.consider(&lost(0)), Verdict::Planned);

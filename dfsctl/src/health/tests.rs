@@ -45,6 +45,27 @@ fn everything_well() {
 }
 
 #[test]
+fn a_repair_is_told_with_its_rate_and_the_time_left() {
+    let status = |eta_ms, no_room| {
+        let mut progress = v1::RepairProgress { eta_ms, no_room, ..Default::default() };
+        (progress.lacking_copies, progress.lacking_bytes, progress.bytes_per_s) = (5, 20 << 20, f64::from(3 << 20));
+        Status::new(v1::ClusterStatusResponse { repair: Some(progress), repair_active: 2, ..good() })
+    };
+    let json = serde_json::to_value(status(Some(7500), false)).expect("serializes");
+    assert_eq!(json["repair"]["bytes_per_s"], 3 << 20);
+    assert_eq!(json["repair"]["eta_ms"], 7500);
+    for (eta_ms, no_room, end) in [
+        (Some(7500), false, "done in 7.5 s"),
+        (None, false, "no ETA yet"),
+        (None, true, "no node has room for some of them"),
+    ] {
+        let line = ("repair", format!("2 running, 5 copies (20.0 MiB) to make at 3.00 MiB/s, {end}"));
+        let facts = status(eta_ms, no_room).facts();
+        assert!(facts.contains(&line), "{facts:?}");
+    }
+}
+
+#[test]
 fn the_next_step_is_not_to_wait_while_nothing_gets_better_by_itself() {
     let mut wire = good();
     wire.repair = Some(v1::RepairProgress { lacking_copies: 5, ..Default::default() });

@@ -165,6 +165,16 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
         repair(&cluster)
             .is_ok_and(|status| status["eta_ms"].is_u64() && status["rate"]["bytes_per_s"].as_f64() > Some(1.0))
     })?;
+    wait::until("`status` has the rate, and a time left that fits the limit", || {
+        cluster.status().is_ok_and(|status| {
+            let figure = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
+            let at_limit_ms = figure("lacking_bytes") * 1000 / (2 << 20);
+            figure("bytes_per_s") > 0 && at_limit_ms > 0 && figure("eta_ms") > at_limit_ms / 2
+        })
+    })?;
+    wait::until("`status` tells them in words", || {
+        cluster.dfsctl(&["status"]).is_ok_and(|told| told.stdout.contains("iB/s, done in "))
+    })?;
     // However long the requests take, the amount copied in the elapsed time must not exceed the limit.
     wait::until("some seconds pass", || begun.elapsed() > Duration::from_secs(4))?;
     let after = lacking(&repair(&cluster)?);

@@ -156,6 +156,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     let limits: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "limits", "--json"])?)?;
     ensure!(limits["bytes_per_s"] == 2 << 20 && limits["streams_per_node"] == 2, "{limits}");
 
+    let mut fresh = cluster.mount()?;
     cluster.kill("storage-3")?;
     until_state(&cluster, "storage-3", "dead")?;
     let lacking = |status: &Value| status["lacking"]["bytes"].as_u64().unwrap_or(0);
@@ -187,12 +188,20 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
         "{queue}"
     );
 
+    // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount has nothing cached.
+    cluster.dfsctl_ok(&["repair", "limits", "--rate", "16K"])?;
+    stored.read_all(&fresh)?;
+    ensure!(lacking(&repair(&cluster)?) > 0, "the repair was over before the reads");
+
+    // Reads also go on while the rest is copied at full speed.
+    fresh.remount()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
+    stored.read_all(&fresh)?;
     cluster.wait_healthy()?;
     stored.read_all(&mount)?;
     cluster.start("storage-3")?;
     cluster.wait_alive(4)?;
-    cluster.finish([mount])
+    cluster.finish([mount, fresh])
 }
 
 #[test]

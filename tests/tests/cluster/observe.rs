@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     process::Stdio,
     sync::atomic::{AtomicBool, Ordering},
     thread,
@@ -73,6 +74,70 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
         events(&cluster, "node-state").ok()?.pop().filter(|event| event["fields"]["to"] == "alive")
     })?;
     ensure!(back["fields"]["from"] == "dead" && back["severity"] == "info", "{back}");
+    cluster.finish([])
+}
+
+/// Waits until `space_held` of the status is as `is_expected` wants it. The error contains the last one.
+fn until_held(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
+    let mut held = Value::Null;
+    let waited = wait::until(what, || {
+        held = cluster.status().unwrap_or_default()["space_held"].clone();
+        is_expected(&held)
+    });
+    waited.with_context(|| held.to_string())
+}
+
+#[test]
+fn the_space_of_a_removed_file_is_garbage_and_then_waits_for_a_node_that_is_away() -> Result<()> {
+    let builder = Cluster::builder().faults().meta_flag("--suspect", "60s").meta_flag("--dead", "120s");
+    // A new leader deletes nothing for a third of the lease.
+    let builder = builder.meta_flag("--session-lease", "12s").meta_flag("--trash-retention", "0s");
+    let mut cluster = builder.meta_flag("--gc-grace", "1h").start()?;
+    upload(&cluster, "/f", 1, 2 * CHUNK)?;
+    cluster.dfsctl_ok(&["rm", "/f"])?;
+    until_held(&cluster, "it is garbage and nothing else", |held| {
+        let garbage = &held["garbage"];
+        let is_all = garbage["chunks"] == 2 && garbage["copies"] == 6 && garbage["copy_bytes"] == 6 * CHUNK;
+        is_all && held["doomed"] == serde_json::json!([]) && held["unknown_copies"] == 0 && held["unlisted_bytes"] == 0
+    })?;
+    let text = cluster.dfsctl(&["status"])?.stdout;
+    ensure!(text.lines().any(|line| line.contains("garbage") && line.contains("8.00 MiB in 2 chunks")), "{text}");
+
+    cluster.kill("storage-3")?;
+    cluster.stop("meta-1")?;
+    cluster.node("meta-1").set_flag("--gc-grace", "1s");
+    cluster.start("meta-1")?;
+    until_held(&cluster, "only the node that is away has copies to delete", |held| {
+        let on = &held["doomed"][0];
+        let is_all = on["node"] == "storage-3" && on["copies"] == 2 && on["bytes"] == 2 * CHUNK;
+        is_all && held["doomed"][1].is_null() && held["garbage"]["chunks"] == 0
+    })?;
+    cluster.start("storage-3")?;
+    until_held(&cluster, "it has deleted them", |held| held["doomed"] == serde_json::json!([]))?;
+    cluster.finish([])
+}
+
+#[test]
+fn what_a_killed_writer_has_left_shows_in_status() -> Result<()> {
+    let builder = Cluster::builder().faults().meta_flag("--suspect", "60s").meta_flag("--dead", "120s");
+    // With a smaller quorum, copies that come late are recorded at once.
+    let mut cluster = builder.meta_flag("--write-quorum", "3").start()?;
+    let mut mount = cluster.mount()?;
+    let mut writer = files::start_writer(&mount.join("f"))?;
+    let mut input = writer.stdin.take().context("a pipe")?;
+    input.write_all(&files::noise(1, 3 * CHUNK))?;
+    wait::until("every copy is stored", || cluster.count_chunk_files().is_ok_and(|count| count >= 9))?;
+    mount.kill()?;
+    drop(input);
+    writer.wait()?;
+    until_held(&cluster, "the copies belong to no file", |held| {
+        // A slow upload may have been repeated, and the size of footers is only estimated.
+        let copies = cluster.count_chunk_files().unwrap_or(0);
+        let is_near = |bytes: u64| bytes.abs_diff((copies * CHUNK) as u64) < 1 << 20;
+        copies >= 9 && held["unknown_copies"] == copies && held["unlisted_bytes"].as_u64().is_some_and(is_near)
+    })?;
+    let text = cluster.dfsctl(&["status"])?.stdout;
+    ensure!(text.contains("MiB on storage nodes that belong to no file"), "{text}");
     cluster.finish([])
 }
 
@@ -239,7 +304,7 @@ fn explain_names_the_writer() -> Result<()> {
     let writing = fs::File::create(mount.join("f"))?;
     files::close(writing)?;
     let writing = fs::OpenOptions::new().append(true).open(mount.join("f"))?;
-    std::io::Write::write_all(&mut &writing, b"more")?;
+    (&writing).write_all(b"more")?;
     let explained = json(&cluster.dfsctl(&["explain", "/f", "--json"])?)?;
     let writers = explained["writers"].as_array().context("writers")?;
     ensure!(writers.len() == 1 && writers[0]["client"].as_str().is_some_and(|who| !who.is_empty()), "{explained}");

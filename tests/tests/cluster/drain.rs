@@ -282,12 +282,26 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
     let missing = cluster.dfsctl(&["node", "drain", "storage-9"])?;
     ensure!(missing.code == 3 && missing.stderr.contains("there are storage-1, storage-2, storage-3"), "{missing:?}");
 
-    // A dead node can be removed only if the others have enough copies. A single remaining copy is not enough.
-    for name in ["storage-1", "storage-2"] {
+    let kill = |cluster: &mut Cluster, name: &str| -> Result<()> {
         cluster.kill(name)?;
-        until_state(&cluster, name, "dead")?;
-        ensure!(refused(&cluster, &["node", "drain", name])?.stderr.contains("is dead: there is nothing to copy"));
-    }
+        until_state(cluster, name, "dead")?;
+        ensure!(refused(cluster, &["node", "drain", name])?.stderr.contains("is dead: there is nothing to copy"));
+        Ok(())
+    };
+
+    // With three copies, a removal endangers nothing. With two, it endangers everything, but loses nothing.
+    let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
+    ensure!(impact["endangered"]["chunks"] == 0 && impact["endangered_paths"] == serde_json::json!([]), "{impact}");
+    kill(&mut cluster, "storage-1")?;
+    let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
+    ensure!(impact["endangered"]["chunks"] == 6 && impact["endangered"]["bytes"] == 9 * CHUNK / 2, "{impact}");
+    ensure!(impact["endangered_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]), "{impact}");
+    ensure!(impact["endangered_files"] == 3 && impact["lost"]["chunks"] == 0, "{impact}");
+    let words = refused(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
+    ensure!(words.contains("endangered: /f1") && !words.contains("LOST"), "{words}");
+
+    // A dead node can be removed only if the others have enough copies. A single remaining copy is not enough.
+    kill(&mut cluster, "storage-2")?;
     let output = refused(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(output.stderr.contains("the only other copies of 6 chunks"), "{output:?}");
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--lose"])?;

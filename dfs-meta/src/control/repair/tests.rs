@@ -307,6 +307,32 @@ fn limits_are_in_force_from_the_next_round_on() {
 }
 
 #[test]
+fn moves_get_a_quarter_of_the_rate_and_save_up_for_one_second() {
+    for (bytes_per_s, share) in [(40 << 20, 10 << 20), (1 << 20, 256 << 10), (1, 1), (0, MOVE_BYTES_PER_S)] {
+        let mut bench = Bench::new(&[Alive; 4]);
+        let limits = RepairLimits { bytes_per_s, ..RepairLimits::default() };
+        bench.limit(limits);
+        bench.pass(3600);
+        let (need, mut planned) = (need(1, &[1, 2, 3]), 0);
+        for ms in (0..=120_000u64).step_by(500) {
+            bench.limit(limits);
+            // The last move may take more than what is left.
+            let (least, most) = (share * ms / 1000, share * (ms + 1000) / 1000 + u64::from(LENGTH));
+            // Each move is done at once, so that only the rate holds up the next.
+            while bench.planner.can_move(4) {
+                assert!(bench.planner.plan_move(&need, NodeId(4), &bench.nodes, WANTED, bench.now, &mut bench.rng));
+                let id = bench.planner.job_of(need.chunk).expect("planned").id;
+                bench.planner.finish(id, None, bench.now);
+                planned += u64::from(LENGTH);
+                assert!(planned <= most, "{planned} bytes in {ms} ms with a limit of {bytes_per_s}");
+            }
+            assert!(planned >= least, "only {planned} bytes in {ms} ms with a limit of {bytes_per_s}");
+            bench.now += Duration::from_millis(500);
+        }
+    }
+}
+
+#[test]
 fn a_source_that_is_late_gets_less_at_once_until_it_is_in_time_again() {
     let mut bench = Bench::new(&[Alive, Dead, Alive]);
     let plan = |bench: &mut Bench| (0..9).filter(|n| bench.consider(&need(*n, &[1, 2])) == Verdict::Planned).count();

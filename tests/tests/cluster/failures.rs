@@ -137,14 +137,31 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
         println!("a file written {:?} after the leader died", begun.elapsed());
         cluster.start(&leader)?;
         cluster.wait_alive(3)?;
-        wait::until("the killed node follows again", || {
-            cluster.status().is_ok_and(|status| {
-                let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
-                members.len() == 3 && members.iter().all(|member| member["reachable"] == true && member["lag"] == 0)
-            })
-        })?;
+        until_all_follow(&cluster)?;
     }
+
+    // A follower that is away falls behind with every write, and `status` shows that.
+    let follower = if cluster.leader()? == "meta-1" { "meta-2" } else { "meta-1" };
+    cluster.kill(follower)?;
+    let lag = || {
+        let status = cluster.status().ok()?;
+        status["meta"]["members"].as_array()?.iter().find(|member| member["name"] == follower)?["lag"].as_u64()
+    };
+    let before = wait::until_some("its lag is told", lag)?;
+    files::write(&mount.join("missed"), b"z")?;
+    wait::until("its lag has grown", || lag() > Some(before))?;
+    cluster.start(follower)?;
+    until_all_follow(&cluster)?;
     cluster.finish([mount])
+}
+
+fn until_all_follow(cluster: &Cluster) -> Result<()> {
+    wait::until("the killed node follows again", || {
+        cluster.status().is_ok_and(|status| {
+            let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
+            members.len() == 3 && members.iter().all(|member| member["reachable"] == true && member["lag"] == 0)
+        })
+    })
 }
 
 #[test]

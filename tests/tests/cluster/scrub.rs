@@ -65,7 +65,7 @@ fn number(value: &Value) -> u64 {
 #[test]
 fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_read() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount()?;
+    let mut mount = cluster.mount()?;
     let size = 256 * 1024;
     let sums: Vec<String> =
         (0..24).map(|n| files::write_noise(&mount.join(format!("f{n}")), n, size)).collect::<Result<_>>()?;
@@ -79,6 +79,18 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
         flip(path, place * 12_000)?;
         victims.entry(node).or_default().insert(id.clone());
     }
+    // The scrub begins only when a reader has met a bad copy and has read the right bytes nevertheless. Readers prefer
+    // the fastest node, so a round may miss all bad copies, though hardly ever.
+    let mut round = || -> Result<bool> {
+        mount.remount()?;
+        for (n, sum) in sums.iter().enumerate() {
+            ensure!(files::sha256(&mount.join(format!("f{n}")))? == *sum, "f{n} differs");
+        }
+        Ok(fs::read_to_string(mount.process().log())?.contains("found a bad copy"))
+    };
+    wait::until_some("a reader meets a bad copy", || round().map(|has_met| has_met.then_some(())).transpose())??;
+    // Otherwise the reads during the scrub would come from the page cache.
+    mount.remount()?;
     let (stop, reads, wrong) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     thread::scope(|scope| -> Result<()> {
         scope.spawn(|| {

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use memmap2::{Advice, MmapMut};
 use parking_lot::{Condvar, Mutex};
 
 /// Alignment of addresses, offsets and lengths: a multiple of what any disk in use requires.
@@ -27,23 +28,29 @@ const BUFFERS_MAX: usize = 8;
 /// Smaller chunks go through the page cache: small files are often read soon, and most of their cost lies elsewhere.
 pub(super) const DIRECT_BYTES_MIN: u32 = 128 << 10;
 
-#[derive(Clone, Copy)]
-#[repr(C, align(4096))]
-struct Block([u8; ALIGN]);
+/// Size of a huge page on x86-64, and on ARM with pages of 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// A buffer that is aligned for direct writes.
-pub(super) struct Buffer(Box<[Block]>);
+/// A buffer for direct writes, in huge pages if the kernel has some.
+///
+/// A disk takes a limited number of separate pieces of memory at once. With pages of 4 KiB, a single megabyte can fill
+/// the whole queue of a virtual disk, which then works on one request at a time.
+pub(super) struct Buffer(MmapMut);
 
 impl Buffer {
-    fn new() -> Self {
-        Self(vec![Block([0; ALIGN]); BUFFER_BYTES / ALIGN].into_boxed_slice())
+    fn new() -> io::Result<Self> {
+        // Older kernels do not align a mapping to huge pages. What lies outside of the aligned part is never touched,
+        // so it takes no memory.
+        let memory = MmapMut::map_anon(BUFFER_BYTES + HUGE_PAGE_BYTES)?;
+        if let Err(error) = memory.advise(Advice::HugePage) {
+            tracing::debug!(%error, "no huge pages for direct writes");
+        }
+        Ok(Self(memory))
     }
 
     fn bytes(&mut self) -> &mut [u8] {
-        let length = self.0.len() * ALIGN;
-        // SAFETY: a `Block` consists only of its bytes (repr(C), no padding), and the slice has exactly `length` of
-        // them.
-        unsafe { std::slice::from_raw_parts_mut(self.0.as_mut_ptr().cast(), length) }
+        let address = self.0.as_ptr().addr();
+        &mut self.0[address.next_multiple_of(HUGE_PAGE_BYTES) - address..][..BUFFER_BYTES]
     }
 }
 
@@ -68,14 +75,15 @@ impl std::fmt::Debug for Buffers {
 
 impl Buffers {
     /// Takes a buffer, and waits if all are in use. Each one is held for a single write.
-    fn take(&self) -> Lent<'_> {
+    fn take(&self) -> io::Result<Lent<'_>> {
         let mut state = self.state.lock();
         let none = |state: &mut State| state.free.is_empty() && state.made == BUFFERS_MAX;
         self.returned.wait_while(&mut state, none);
-        let free = state.free.pop();
-        state.made += usize::from(free.is_none());
-        drop(state);
-        Lent { buffers: self, buffer: Some(free.unwrap_or_else(Buffer::new)) }
+        if state.free.is_empty() {
+            state.free.push(Buffer::new()?);
+            state.made += 1;
+        }
+        Ok(Lent { buffers: self, buffer: state.free.pop() })
     }
 }
 
@@ -132,9 +140,9 @@ impl Tail {
     /// Appends `pieces`, except for bytes at the end that do not fill a block.
     ///
     /// # Errors
-    /// The error of the disk.
+    /// The error of the disk, or there is no memory for a buffer.
     pub(super) fn write(&mut self, file: &File, buffers: &Buffers, pieces: &[Bytes]) -> io::Result<()> {
-        let mut buffer = buffers.take();
+        let mut buffer = buffers.take()?;
         self.write_with(file, buffer.bytes(), pieces)
     }
 

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     net,
+    run::Defect,
     workload::{self, Shared},
     world::{NodeIndex, World},
 };
@@ -80,7 +81,7 @@ pub(crate) struct Cluster {
     root: PathBuf,
     pub(crate) shared: Arc<Shared>,
     seed: u64,
-    pub(crate) write_quorum: u32,
+    defect: Option<Defect>,
     metas: u32,
 }
 
@@ -94,7 +95,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
 }
 
 impl Cluster {
-    pub(crate) fn new(world: &World, seed: u64, root: &Path, counts: [u32; 3], write_quorum: u32) -> Self {
+    pub(crate) fn new(world: &World, seed: u64, root: &Path, counts: [u32; 3], defect: Option<Defect>) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
         for (role, count) in [Role::Meta, Role::Storage, Role::Client].into_iter().zip(counts) {
@@ -114,7 +115,7 @@ impl Cluster {
             }
         }
         let shared = Arc::default();
-        Self { processes, root: root.to_owned(), shared, seed, write_quorum, metas: counts[0] }
+        Self { processes, root: root.to_owned(), shared, seed, defect, metas: counts[0] }
     }
 
     pub(crate) fn meta_addresses(&self) -> Vec<String> {
@@ -135,7 +136,7 @@ impl Cluster {
         woken.into_iter().for_each(std::task::Waker::wake);
         let (meta, seed) = (self.meta_addresses(), self.seed);
         let disk = self.disk(at);
-        let quorum = self.write_quorum;
+        let quorum = if self.defect == Some(Defect::QuorumOfOne) { 1 } else { 2 };
         let process = &mut self.processes[at];
         process.starts += 1;
         process.window = Arc::default();
@@ -145,7 +146,7 @@ impl Cluster {
         match process.role {
             Role::Meta => {
                 let args = meta_args(&name, process.number, &meta, &disk, quorum, seed);
-                world.boot(process.node, meta_process(args, window));
+                world.boot(process.node, meta_process(args, self.defect, window));
             }
             Role::Storage => {
                 let args = storage_args(&name, process.number, &meta, &disk, seed);
@@ -260,15 +261,16 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
 }
 
 /// Scales the tunables of the control loops to the shorter times of the simulation.
-fn tunables(settings: control::Settings) -> control::Settings {
+fn tunables(settings: control::Settings, defect: Option<Defect>) -> control::Settings {
     let seconds = Duration::from_secs;
+    let never_with = |cause: Defect, time: u64| seconds(if defect == Some(cause) { 24 * 3600 } else { time });
     control::Settings {
-        unknown_grace: seconds(26),
+        unknown_grace: never_with(Defect::OrphansKept, 26),
         inventory_interval: seconds(30),
         inventory_delay: seconds(5),
         placement_valid: seconds(3),
         repair: control::RepairSettings {
-            lease: seconds(6),
+            lease: never_with(Defect::JobsNotLeased, 6),
             fresh: seconds(1),
             backoff: seconds(1),
             backoff_max: seconds(8),
@@ -288,10 +290,10 @@ fn ended(window: &Mutex<Window>, name: &str, why: String) {
     window.ended = Some(why);
 }
 
-async fn meta_process(args: Vec<OsString>, window: Arc<Mutex<Window>>) {
+async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, window: Arc<Mutex<Window>>) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
-    let started = dfs_meta::server::Server::start_with(&config, tunables(config.control())).await;
+    let started = dfs_meta::server::Server::start_with(&config, tunables(config.control(), defect)).await;
     match started {
         Ok(mut server) => {
             window.lock().raft = Some(server.raft());

@@ -32,6 +32,10 @@ pub enum Defect {
     QuorumOfOne,
     /// A leader's clock runs at a quarter of its speed: it answers reads long after its lease.
     SlowClock,
+    /// A repair job that was lost is never issued again.
+    JobsNotLeased,
+    /// Chunks that no file lists are never deleted.
+    OrphansKept,
 }
 
 /// Settings of a run.
@@ -193,8 +197,7 @@ fn go(settings: &Settings) -> Report {
 impl Run {
     fn new(world: &World, settings: &Settings, root: &Path) -> Self {
         let (settings, seed) = (settings.clone(), settings.seed);
-        let quorum = if settings.defect == Some(Defect::QuorumOfOne) { 1 } else { 2 };
-        let cluster = Cluster::new(world, seed, root, [3, 4, 3], quorum);
+        let cluster = Cluster::new(world, seed, root, [3, 4, 3], settings.defect);
         let mut faults = Faults::new(seed, &cluster);
         // This defect shows only after three specific faults in a row, which would be rare among all the others.
         faults.names_only = settings.defect == Some(Defect::NamesNotSynced);
@@ -348,10 +351,15 @@ impl Run {
         }
     }
 
-    /// Checks that another leader is elected soon after the leader loses power.
+    /// Checks that another leader is elected soon after the leader loses power, or stands still for ten seconds.
     fn check_election(&mut self, world: &World) {
         let Some(at) = self.cluster.leading() else { return };
-        world.kill(self.cluster.processes[at].node, true);
+        if self.settings.seed % 4 < 2 {
+            world.kill(self.cluster.processes[at].node, true);
+        } else {
+            world.pause(self.cluster.processes[at].node, 10 * SECOND);
+        }
+        // A leader that stands still does not know that it was replaced.
         *self.cluster.processes[at].window() = crate::cluster::Window::default();
         let max = if has_default_elections(self.settings.seed) { ELECTION_MAX } else { 2 * ELECTION_MAX };
         if !self.wait_for(world, max, |run| run.cluster.leading().is_some()) {

@@ -51,7 +51,14 @@ fn seeds_that_once_failed() {
 /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this test was written. The
 /// rarest defect shows in two of a hundred seeds.
 fn is_found(defect: &str, first: u32) {
-    let batch = |from: u32| !sim(&["4", "--from", &from.to_string(), "--defect", defect]).status.success();
+    // A failure of the simulation itself, or a panic, says nothing about its checks.
+    let is_broken_promise = |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
+    let batch = |from: u32| {
+        let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
+        let is_found = text(&output).lines().any(is_broken_promise);
+        assert_eq!(output.status.code(), Some(if is_found { 3 } else { 0 }), "{output:?}");
+        is_found
+    };
     assert!((first..first + 400).step_by(4).any(batch), "{defect} went unnoticed in 400 seeds");
 }
 
@@ -78,4 +85,14 @@ fn a_quorum_of_one_is_noticed() {
 #[test]
 fn stale_reads_after_the_lease_are_noticed() {
     is_found("slow-clock", 2);
+}
+
+#[test]
+fn a_repair_that_never_ends_is_noticed() {
+    is_found("jobs-not-leased", 1);
+}
+
+#[test]
+fn chunks_that_stay_although_no_file_lists_them_are_noticed() {
+    is_found("orphans-kept", 1);
 }

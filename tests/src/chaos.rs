@@ -38,6 +38,8 @@ pub struct Settings {
     pub rounds: u64,
     /// Duration of the faults in each round.
     pub round: Duration,
+    /// Faults of each round, instead of those that follow from the seed. Each waits until it is possible.
+    pub script: Option<Vec<schedule::Strike>>,
     /// Whether to print every fault.
     pub verbose: bool,
 }
@@ -142,7 +144,7 @@ pub fn run(settings: &Settings) -> Result<Report> {
     let mounts = vec![cluster.mount_with(&options)?, cluster.mount_supervised(&options)?];
     let mut field = field::Field::new(cluster, mounts, settings.verbose)?;
     for round in 0..settings.rounds {
-        field.round(settings.seed + round, settings.round)?;
+        field.round(settings.seed + round, settings.round, settings.script.as_deref())?;
         if !field.report.findings.is_empty() {
             break;
         }

@@ -49,7 +49,7 @@ fn main() -> Result<ExitCode> {
         Command::Worker(task) => worker::work(task).map(|()| ExitCode::SUCCESS),
         Command::Run { minutes, seed, round, rounds, quiet } => {
             let seed = seed.unwrap_or_else(new_seed);
-            let settings = Settings { seed, rounds, round: Duration::from_secs(round), verbose: !quiet };
+            let settings = Settings { seed, rounds, round: Duration::from_secs(round), script: None, verbose: !quiet };
             run(minutes, settings)
         }
     }

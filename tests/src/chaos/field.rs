@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::{
     Report, SMALL_DISKS, SUPERVISED, damage,
@@ -19,6 +19,7 @@ use crate::{
     Cluster, Mount, logs, mount,
     network::{self, Way},
     process::{self, Process},
+    wait,
 };
 
 /// Pause between two steps.
@@ -115,15 +116,18 @@ impl Field {
     }
 
     /// Runs one round: work under faults, then recovery and evaluation.
-    pub(super) fn round(&mut self, seed: u64, length: Duration) -> Result<()> {
+    pub(super) fn round(&mut self, seed: u64, length: Duration, script: Option<&[Strike]>) -> Result<()> {
         println!("round of seed {seed}");
         self.workers.start(seed)?;
         let begun = Instant::now();
-        for strike in schedule::plan(seed, &self.shape, length) {
+        for strike in script.map_or_else(|| schedule::plan(seed, &self.shape, length), <[Strike]>::to_vec) {
             while begun.elapsed() < strike.at {
                 self.tick()?;
             }
-            self.strike(&strike).with_context(|| strike.fault.to_string())?;
+            while !self.strike(&strike).with_context(|| strike.fault.to_string())? && script.is_some() {
+                ensure!(begun.elapsed() < length + wait::PATIENCE, "never possible: {}", strike.fault);
+                self.tick()?;
+            }
         }
         while begun.elapsed() < length {
             self.tick()?;
@@ -169,7 +173,8 @@ impl Field {
         self.remedies.push((Instant::now() + after, remedy));
     }
 
-    fn strike(&mut self, strike: &Strike) -> Result<()> {
+    /// Injects a fault. Returns `false` if it is not possible now.
+    fn strike(&mut self, strike: &Strike) -> Result<bool> {
         let done = match &strike.fault {
             Fault::Kill(name) => self.kill(name, strike.lasts)?,
             Fault::KillAll => self.kill_all(strike.lasts)?,
@@ -198,7 +203,7 @@ impl Field {
         } else {
             self.say(&format!("not possible now: {}", strike.fault));
         }
-        Ok(())
+        Ok(done)
     }
 
     fn kill(&mut self, name: &str, down: Duration) -> Result<bool> {

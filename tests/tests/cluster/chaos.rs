@@ -15,7 +15,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, Mount,
-    chaos::{self, Settings},
+    chaos::{
+        self, Report, Settings,
+        schedule::{Fault, Strike},
+    },
     files,
     network::{self, Way},
     wait,
@@ -30,16 +33,40 @@ const CERTAIN: [&str; 6] = ["cut", "fill disk", "flip bits of chunks", "kill all
 #[test]
 fn what_was_acknowledged_survives_a_minute_of_chaos() -> Result<()> {
     let seed = std::env::var("DFS_CHAOS_SEED").ok().map(|seed| seed.parse()).transpose().context("DFS_CHAOS_SEED")?;
-    let settings = Settings { seed: seed.unwrap_or(SEED), rounds: 1, round: Duration::from_secs(40), verbose: true };
-    let report = chaos::run(&settings)?;
+    let seed = seed.unwrap_or(SEED);
+    let report =
+        survive(seed, 40, None).with_context(|| format!("again: scripts/chaos.sh 1 --seed {seed} --rounds 1"))?;
+    let lacks = CERTAIN.into_iter().find(|kind| seed == SEED && !report.faults.contains_key(*kind));
+    ensure!(lacks.is_none(), "there was no fault of the kind {lacks:?}");
+    Ok(())
+}
+
+/// The faults of metadata nodes that no seed guarantees, and the kinds that [`CERTAIN`] lacks.
+#[test]
+fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped() -> Result<()> {
+    let others = ["meta-1", "meta-2", "meta-3", "storage-1", "mnt-1"].map(String::from).into();
+    let script = [
+        (2, Fault::KillAll, 1),
+        (7, Fault::FlipLog("meta-2".into()), 1),
+        (9, Fault::CutChunks("storage-1".into()), 0),
+        (10, Fault::Cut { host: "storage-2".into(), way: Way::Outward, others }, 3),
+        (14, Fault::StopLeader, 10),
+        (26, Fault::WipeMeta("meta-2".into()), 1),
+    ];
+    let seconds = Duration::from_secs;
+    let strike = |(at, fault, lasts)| Strike { at: seconds(at), fault, lasts: seconds(lasts), salt: at };
+    survive(SEED, 30, Some(script.map(strike).into())).map(drop)
+}
+
+/// Plays one round of `seconds`, in which no promise may be broken.
+fn survive(seed: u64, seconds: u64, script: Option<Vec<Strike>>) -> Result<Report> {
+    let report = chaos::run(&Settings { seed, rounds: 1, round: Duration::from_secs(seconds), script, verbose: true })?;
     println!("{report}");
-    ensure!(report.findings.is_empty(), "again: scripts/chaos.sh 1 --seed {} --rounds 1", settings.seed);
+    ensure!(report.findings.is_empty(), "promises were broken");
     let (in_trees, small) = report.acknowledged;
     ensure!(report.faults.len() > 3 && in_trees > 0 && small > 20, "too little happened");
     ensure!(report.histories.0 > 5 && report.histories.1 == 0, "too little was judged");
-    let lacks = CERTAIN.into_iter().find(|kind| settings.seed == SEED && !report.faults.contains_key(*kind));
-    ensure!(lacks.is_none(), "there was no fault of the kind {lacks:?}");
-    Ok(())
+    Ok(report)
 }
 
 struct Sides {

@@ -2,15 +2,16 @@
 # How fast lost copies are replaced: one metadata node, four storage nodes, three copies of everything, and one of the storage
 # nodes dies. Counted from the moment it is found dead until every chunk has three copies again.
 #
-#   scripts/bench-repair.sh [--peer moosefs] [--ram] [--warm] [--files N] [--small N] [--hang] [--runs N]
+#   scripts/bench-repair.sh [--peer moosefs [--unsynced]] [--ram] [--warm] [--files N] [--small N] [--hang] [--runs N]
 #
 #   --peer moosefs   also MooseFS, set to repair as fast as it can (needs root and Debian's packages)
+#   --unsynced       MooseFS counts a copy that is only in the page cache, as it does by default
 #   --ram            on a disk in memory (16 GiB of it): what the systems cost, not what the one disk can sync
-#   --warm           what is to be copied is in the page cache
+#   --warm           what is to be copied is in the page cache, and locked there
 #   --files N        large files, of 64 MiB (16)
 #   --small N        small files beside them, of 4 to 64 KiB (0)
 #   --hang           the node hangs (SIGSTOP) instead of being killed: no connection breaks
-#   --runs N         repeat everything (1)
+#   --runs N         repeat everything, and end with the medians (1)
 . "$(dirname "$0")/lib.sh"
 
 peer=
@@ -29,7 +30,8 @@ while [ $# -gt 0 ]; do
     --hang) signal=STOP ;;
     --ram) place=ram ;;
     --warm) warm=1 ;;
-    -h | --help) sed -n '2,13s/^# \{0,1\}//p' "$0" && exit ;;
+    --unsynced) export PEER_SYNC=no ;;
+    -h | --help) sed -n '2,14s/^# \{0,1\}//p' "$0" && exit ;;
     *) die "unknown option $1; see $0 --help" ;;
     esac
     shift
@@ -45,7 +47,16 @@ can_mount || die "the benchmark needs FUSE"
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-repair)
 ctl="$BIN/dfsctl"
 hung=
+holder=
+
+# Ends the process that keeps the chunks in the page cache.
+let_go() {
+    [ -z "$holder" ] || { kill "$holder" && wait "$holder"; } 2>/dev/null || true
+    holder=
+}
+
 cleanup() {
+    let_go
     [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
     [ -z "$peer" ] || scripts/peers/moosefs.sh stop "$base/fs/peer" || true
@@ -57,16 +68,35 @@ trap cleanup EXIT
 # Space for four copies of the data, plus half as much again, which the servers keep free.
 fresh() { fresh_disk "$base/fs" $((8 + files / 2)) "$place"; }
 
-# Ensures that the written data is on the disk and, with --warm, also in the page cache. Otherwise a system that
-# bypasses the page cache when it writes would have to read everything back from the disk that it is writing to.
+# settle PATTERN: ensures that the written data is on the disk and, with --warm, that the files of chunks, whose names
+# match PATTERN, are in the page cache until `let_go`. Otherwise a system that bypasses the page cache when it writes
+# would have to read everything back from the disk that it is writing to. They are locked there, because some virtual
+# machines give back pages that were not used for seconds.
 settle() {
     sync
-    if [ -n "$warm" ]; then
-        # Files that the running system renames or removes in the meantime cannot be read.
-        find "$base/fs" -xdev -type f -size +0 -exec cat {} + >/dev/null || note "not all is in the page cache"
-    else
-        echo 3 >/proc/sys/vm/drop_caches
-    fi
+    echo 3 >/proc/sys/vm/drop_caches
+    [ -n "$warm" ] || return 0
+    local locked
+    exec {locked}< <(
+        exec python3 - "$base/fs" "$1" <<'P'
+import ctypes, mmap, pathlib, signal, sys
+libc = ctypes.CDLL(None, use_errno=True)
+libc.mmap.restype = ctypes.c_ssize_t
+libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+for path in pathlib.Path(sys.argv[1]).rglob(sys.argv[2]):
+    # Not with the module mmap, which keeps a descriptor for each file.
+    with open(path, "rb") as file:
+        size = path.stat().st_size
+        at = libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), 0)
+        if at == -1 or libc.mlock(ctypes.c_void_p(at), ctypes.c_size_t(size)) != 0:
+            raise OSError(ctypes.get_errno(), "cannot lock", str(path))
+print("locked", flush=True)
+signal.pause()
+P
+    )
+    holder=$!
+    read -r -u "$locked" || die "the chunks do not fit into memory: use fewer files, or leave out --warm"
+    exec {locked}<&-
 }
 
 # fill DIR: writes the same data for each system.
@@ -98,14 +128,14 @@ dfs() {
     . "$base/fs/dfs/env"
     fill "$base/fs/mnt"
     "$ctl" wait healthy --quiet --timeout 5m >/dev/null
-    settle
+    settle '*.chunk'
     local killed=$EPOCHREALTIME
     if [ $signal = KILL ]; then
         "$ctl" dev kill storage-1 --dir "$base/fs/dfs" >/dev/null
     else
         "$ctl" dev pause storage-1 --dir "$base/fs/dfs" >/dev/null
     fi
-    python3 - "$ctl" "$base/fs/dfs" "$signal" "$killed" <<'P'
+    python3 - "$ctl" "$base/fs/dfs" "$signal" "$killed" <<'P' | tee -a "$base/results"
 import datetime, glob, json, re, subprocess, sys, time
 ctl, home, signal, killed = sys.argv[1:]
 logs = glob.glob(home + "/**/meta-1*.log", recursive=True) or sys.exit("no log of meta-1 below " + home)
@@ -129,8 +159,8 @@ while True:
         sys.exit("no full replication within 10 minutes")
     if dead:
         asked = time.time()
-        status = json.loads(subprocess.run([ctl, "repair", "status", "--json"], capture_output=True, text=True).stdout)
-        samples.append(((asked + time.time()) / 2, status["eta_ms"], status["lacking"]["copies"]))
+        status = json.loads(subprocess.run([ctl, "status", "--json"], capture_output=True, text=True).stdout)["repair"]
+        samples.append(((asked + time.time()) / 2, status["eta_ms"], status["lacking_copies"]))
     time.sleep(0.05)
 copies, bytes_ = (int(re.search(key + r"=(\d+)", line).group(1)) for key in ("copies", "bytes"))
 took = done - dead
@@ -142,6 +172,7 @@ for when, eta, left in samples:
 print(json.dumps(dict(fs="dfs", signal=signal, copies=copies, mb=round(bytes_ / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(bytes_ / 1e6 / took, 1), copies_s=round(copies / took, 1), from_failure_s=round(done - begun, 2), eta_error=round(worst, 2))))
 P
+    let_go
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
 }
 
@@ -150,7 +181,7 @@ moosefs() {
     PEER_SERVERS=4 PEER_FAST=1 scripts/peers/moosefs.sh start "$base/fs/peer"
     fill "$base/fs/peer/mnt"
     sleep 5
-    settle
+    settle 'chunk_*.mfs'
     # Choose the server whose share is closest to a quarter of the data, because that is the share of each dfs node.
     local server pid
     server=$(for i in 1 2 3 4; do du -s "$base/fs/peer/server$i/chunks" | sed "s/\\s.*/ $i/"; done |
@@ -158,7 +189,7 @@ moosefs() {
              END { for (i in held) { off = held[i] - all / 4; off *= off; if (!best || off < least) { best = i; least = off } } print best }')
     pid=$(pgrep -f "mfschunkserver -c $base/fs/peer/etc/server$server.cfg" | head -n 1)
     [ $signal = KILL ] || hung=$pid
-    python3 - "$pid" "$signal" "$base/fs/peer" "$server" <<'P'
+    python3 - "$pid" "$signal" "$base/fs/peer" "$server" <<'P' | tee -a "$base/results"
 import json, os, re, signal, sys, time
 pid, name, base, gone = int(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4])
 # A copy under way has the version 0.
@@ -195,6 +226,7 @@ took = t - begun
 print(json.dumps(dict(fs="moosefs", signal=name, copies=len(lost), mb=round(size / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(size / 1e6 / took, 1), copies_s=round(len(lost) / took, 1), from_failure_s=round(t, 2))))
 P
+    let_go
     [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
     hung=
     scripts/peers/moosefs.sh stop "$base/fs/peer"
@@ -202,6 +234,19 @@ P
 
 for run in $(seq "$runs"); do
     say "run $run: $files files of 64 MiB, $small of 4 to 64 KiB, SIG$signal"
-    dfs
+    # In turns, because a disk may be slower after what came before.
+    [ $((run % 2)) = 0 ] || dfs
     [ -z "$peer" ] || moosefs
+    [ $((run % 2)) = 1 ] || dfs
 done
+
+say "least, median and most of $runs"
+python3 - "$base/results" <<'P'
+import json, statistics, sys
+results = [json.loads(line) for line in open(sys.argv[1])]
+for fs in sorted({result["fs"] for result in results}):
+    for key in ("seconds", "mb_s", "from_failure_s", "eta_error"):
+        figures = [result[key] for result in results if result["fs"] == fs and key in result]
+        if figures:
+            print(f"    {fs:8} {key:15} {min(figures):8.2f} {statistics.median(figures):8.2f} {max(figures):8.2f}")
+P

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # What a file costs a metadata node: memory for each file of one chunk, rates of commands, and how long a start takes, of the state
-# alone and of a real node.
+# alone and of a real node. Fails if that needs more than 600 bytes for each of a million files or more.
 #
 #   scripts/meta-memory.sh [FILES] [--peer moosefs]     default: 1,000,000 files, some minutes
 #
 #   --peer moosefs   also the master of MooseFS, by the second 100,000 files that are made through its mount (needs root and Debian's packages)
 . "$(dirname "$0")/lib.sh"
 
+FILE_BYTES_MAX=600
 files=1000000
 peer=
 while [ $# -gt 0 ]; do
@@ -48,7 +49,10 @@ until "$BIN/dfsctl" --meta "$address" --deadline 1s ls / >/dev/null 2>&1; do
     kill -0 "$node" 2>/dev/null || die "the node has ended: $(tail -n 3 "$base/log")"
 done
 row "a real node lists its root after, s" "$(python3 -c "print(round($EPOCHREALTIME - $begun, 2))")"
-row "all its memory for each file, bytes" $(($(resident "$node") / files))
+each=$(($(resident "$node") / files))
+row "all its memory for each file, bytes" $each
+# With fewer files, the memory of an empty node weighs too much.
+[ "$files" -lt 1000000 ] || [ $each -le $FILE_BYTES_MAX ] || die "a file takes $each bytes of memory, more than $FILE_BYTES_MAX"
 
 if [ -n "$peer" ]; then
     { kill -KILL "$node" && wait "$node"; } 2>/dev/null || true

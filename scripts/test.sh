@@ -4,10 +4,10 @@
 # is skipped with a message.
 #
 #   scripts/test.sh [STEP...]     all steps, or only those named: fmt clippy deny doc build test sim posix analytics
-#                                 quickstart containers bench
+#                                 quickstart containers bench memory
 . "$(dirname "$0")/lib.sh"
 
-steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench)
+steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench memory)
 
 step_fmt() { cargo fmt --all --check; }
 
@@ -85,6 +85,8 @@ step_bench() {
     [ "$(id -u)" = 0 ] || missing "the benchmark needs root, who may drop the page cache" || return 0
     scripts/bench.sh --smoke
 }
+
+step_memory() { scripts/meta-memory.sh; }
 
 for step; do
     [[ " ${steps[*]} " = *" $step "* ]] || die "unknown step $step; known: ${steps[*]}"

@@ -66,8 +66,10 @@ pub enum Accuser {
 struct Watch {
     heard: Option<Instant>,
     accusers: BTreeSet<Accuser>,
-    /// Which nodes it could not reach itself, and when it last told so.
+    /// Which nodes it could not reach itself lately, and when it last told so.
     missed: BTreeMap<NodeId, Instant>,
+    /// Whether these were most nodes at its last heartbeat.
+    is_cut_off: bool,
     /// When it was last accused. For a while, placements treat it as recently failed, even if it reports again.
     accused: Option<Instant>,
     /// Whether it announced that it stops: it is suspect until it is heard again.
@@ -111,15 +113,28 @@ impl Detector {
         watch.left = false;
     }
 
+    /// A heartbeat of `node` names the `peers` that it could not reach since the last one, if any.
+    ///
+    /// It is cut off if lately it could not reach most of the nodes that send heartbeats, and at least two. Silent
+    /// nodes say nothing about it, because nobody reaches them.
+    pub fn missed(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
+        let mut missed = std::mem::take(&mut self.nodes.entry(node).or_default().missed);
+        missed.retain(|_, at| now.saturating_duration_since(*at) < self.timing.suspect);
+        missed.extend(peers.iter().map(|peer| (*peer, now)));
+        let beats = |other: &&NodeId| **other != node && self.is_beating(**other, now);
+        let count = missed.keys().filter(beats).count();
+        let is_cut_off = count > 1 && self.nodes.keys().filter(beats).nth(2 * count - 1).is_none();
+        let watch = self.nodes.entry(node).or_default();
+        (watch.missed, watch.is_cut_off) = (missed, is_cut_off);
+        peers.iter().for_each(|peer| self.accuse(*peer, Accuser::Node(node), now));
+    }
+
     /// `accuser` could not reach `node`. A node cannot accuse itself.
     pub fn accuse(&mut self, node: NodeId, accuser: Accuser, now: Instant) {
         if accuser == Accuser::Node(node) {
             return;
         }
-        if let Accuser::Node(by) = accuser {
-            self.nodes.entry(by).or_default().missed.insert(node, now);
-        }
-        let is_credible = !matches!(accuser, Accuser::Node(by) if self.is_cut_off(by, now));
+        let is_credible = !matches!(accuser, Accuser::Node(by) if self.is_cut_off(by));
         let watch = self.nodes.entry(node).or_default();
         if is_credible {
             watch.accused = Some(now);
@@ -172,6 +187,13 @@ impl Detector {
         self.nodes.get(&node).is_some_and(|watch| watch.heard.is_some())
     }
 
+    /// Whether the heartbeats of `node` arrive. It may be suspect all the same, if others cannot reach it.
+    #[must_use]
+    pub fn is_beating(&self, node: NodeId, now: Instant) -> bool {
+        let runs = self.nodes.get(&node).is_some_and(|watch| watch.heard.is_some() && !watch.left);
+        runs && !self.has_missed_a_beat(node, now)
+    }
+
     /// Whether `node` was accused recently, within [`Timing::suspect`].
     #[must_use]
     pub fn recently_accused(&self, node: NodeId, now: Instant) -> bool {
@@ -207,7 +229,6 @@ impl Detector {
     /// Forgets nodes that are no longer registered.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, _| keep(*node));
-        self.nodes.values_mut().for_each(|watch| watch.missed.retain(|node, _| keep(*node)));
     }
 
     /// Whether a flapping node was accused recently and after its last return. Only for a short time, because it may be
@@ -221,20 +242,14 @@ impl Detector {
         self.silence(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
     }
 
-    /// Whether `node` lately could not reach most of the nodes that send heartbeats, and at least two. Silent nodes say
-    /// nothing about it, because nobody reaches them.
-    fn is_cut_off(&self, node: NodeId, now: Instant) -> bool {
-        let Some(watch) = self.nodes.get(&node) else { return false };
-        let beats = |other: NodeId| other != node && self.was_heard(other) && !self.has_missed_a_beat(other, now);
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < self.timing.suspect;
-        let missed = watch.missed.iter().filter(|(other, at)| beats(**other) && is_recent(**at)).count();
-        missed > 1 && missed * 2 > self.nodes.keys().filter(|other| beats(**other)).count()
+    fn is_cut_off(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|watch| watch.is_cut_off)
     }
 
     fn is_accused(&self, node: NodeId, now: Instant) -> bool {
         let Some(watch) = self.nodes.get(&node) else { return false };
         let counts = |accuser: &&Accuser| match accuser {
-            Accuser::Node(by) => !self.is_cut_off(*by, now),
+            Accuser::Node(by) => !self.is_cut_off(*by),
             Accuser::Successor => true,
             Accuser::Client => false,
         };
@@ -314,14 +329,18 @@ mod tests {
         [NodeId(6), NodeId(7)].into_iter().for_each(|dead| detector.heard(dead, long_ago));
         let (lost, others) = ([NodeId(2), NodeId(3)], [N, NodeId(4), NodeId(5)]);
         lost.iter().chain(&others).for_each(|node| detector.heard(*node, t0));
-        for (lost, other) in lost.iter().flat_map(|lost| others.map(|other| (*lost, other))) {
-            detector.accuse(other, Accuser::Node(lost), t0);
-            detector.accuse(lost, Accuser::Node(other), t0);
-        }
+        lost.iter().for_each(|node| detector.missed(*node, &others, t0));
+        others.iter().for_each(|node| detector.missed(*node, &lost, t0));
+        assert!(!detector.recently_accused(N, t0), "placements do not avoid it either");
         let judge = |node: &NodeId| detector.judge(*node, Health::Alive, false, t0 + secs(1));
         assert_eq!(others.each_ref().map(judge), [None; 3]);
         assert_eq!(lost.each_ref().map(judge), [Some(Health::Suspect); 2]);
         assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect), "a beat was missed");
+
+        let later = t0 + secs(20);
+        lost.iter().chain(&others).for_each(|node| detector.heard(*node, later));
+        lost.iter().for_each(|node| detector.missed(*node, &[N], later));
+        assert_eq!(detector.judge(N, Health::Alive, false, later), Some(Health::Suspect), "they are believed again");
     }
 
     #[test]
@@ -331,10 +350,7 @@ mod tests {
         let (witnesses, silent) = ([NodeId(2), NodeId(3)], NodeId(4));
         detector.heard(silent, long_ago);
         witnesses.iter().chain([&N]).for_each(|node| detector.heard(*node, t0));
-        for witness in witnesses {
-            detector.accuse(silent, Accuser::Node(witness), t0);
-            detector.accuse(N, Accuser::Node(witness), t0);
-        }
+        witnesses.iter().for_each(|node| detector.missed(*node, &[silent, N], t0));
         assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), Some(Health::Suspect));
     }
 

@@ -338,7 +338,7 @@ impl Handle {
                 soft.inventories.search(node);
                 soft.inventories.restart(node, now);
             }
-            accused.iter().for_each(|peer| soft.detector.accuse(*peer, Accuser::Node(node), now));
+            soft.detector.missed(node, &accused, now);
         })
     }
 

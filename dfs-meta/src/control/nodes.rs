@@ -112,8 +112,7 @@ impl Handle {
             }
         }
         if matches!(verb, Verb::Remove { lose: true }) {
-            // Not in `state`, because the forecast may have taken seconds.
-            self.inner.raft.peek(|latest| check_loss(latest, &outlook))?;
+            self.check_loss(&outlook)?;
         }
         let is_refused = matches!(verb, Verb::Remove { lose: false }) && !outlook.obstacles.is_empty();
         if dry_run || is_refused {
@@ -130,6 +129,22 @@ impl Handle {
         // Plan the copies now, not in the next round.
         self.inner.finished.notify_one();
         Ok(outlook)
+    }
+
+    /// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
+    /// accepted them, and a request does not tell what was seen.
+    fn check_loss(&self, outlook: &Outlook) -> Result<(), RpcError> {
+        let (Node { id, name, .. }, lost) = (&outlook.node, outlook.impact.lost.chunks);
+        // Not taken from the outlook, which may be seconds old.
+        let is_alive = self.inner.raft.peek(|state| state.node(*id).is_some_and(|node| node.health == Health::Alive));
+        if lost == 0 || !(is_alive || self.lead(|soft, now| soft.detector.is_beating(*id, now))?) {
+            return Ok(());
+        }
+        let message = format!(
+            "storage node {name} (number {id}) answers, and has the only readable copies of {lost} chunks: drain it to \
+             keep them, or stop it first to give them up"
+        );
+        Err(RpcError::new(ErrorCode::NotPermitted, message))
     }
 
     /// What must still be copied before a node that is being emptied can go. This includes chunks of files that are
@@ -183,20 +198,6 @@ impl Handle {
         }
         Ok(())
     }
-}
-
-/// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
-/// accepted them, and a request does not tell what was seen.
-fn check_loss(state: &State, outlook: &Outlook) -> Result<(), RpcError> {
-    let (Node { id, name, .. }, lost) = (&outlook.node, outlook.impact.lost.chunks);
-    if lost == 0 || state.node(*id).is_none_or(|node| node.health != Health::Alive) {
-        return Ok(());
-    }
-    let message = format!(
-        "storage node {name} (number {id}) answers, and has the only readable copies of {lost} chunks: drain it to \
-         keep them, or stop it first to give them up"
-    );
-    Err(RpcError::new(ErrorCode::NotPermitted, message))
 }
 
 fn action(verb: Verb, now_ns: i64) -> Action {

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use dfs_common::{NodeId, node::Health};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -25,6 +26,8 @@ const FIGURES_WAIT_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 struct Counted {
     until: Instant,
+    /// The nodes that were silent, and since when.
+    silent: Vec<(NodeId, i64)>,
     risks: Risks,
 }
 
@@ -40,12 +43,13 @@ impl Counting {
         Arc::new(Self { last: watch::Sender::new(None), is_under_way: AtomicBool::new(false) })
     }
 
-    /// The figures of `state`, or those that were counted last.
+    /// The figures of `state`, or those that were counted last while the same nodes were silent.
     pub(super) async fn risks(self: &Arc<Self>, state: State) -> Risks {
         let kept = Risks { by_node: state.kept_risks(), unreadable: 0 };
         if !state.has_silent_nodes() {
             return kept;
         }
+        let silent = silent_nodes(&state);
         let is_good =
             |counted: &Option<Counted>| counted.as_ref().is_some_and(|counted| Instant::now() < counted.until);
         let mut last = self.last.subscribe();
@@ -54,7 +58,7 @@ impl Counting {
             drop(dfs_proto::machine::spawn_blocking(move || {
                 let risks = state.risks();
                 let until = Instant::now() + FIGURES_TTL_MIN.max(begun.elapsed() * 10);
-                counting.last.send_replace(Some(Counted { until, risks }));
+                counting.last.send_replace(Some(Counted { until, silent: silent_nodes(&state), risks }));
                 counting.is_under_way.store(false, Ordering::Release);
             }));
         }
@@ -62,6 +66,11 @@ impl Counting {
         if let Ok(Ok(counted)) = waited {
             return counted.as_ref().map_or(kept, |counted| counted.risks.clone());
         }
-        self.last.borrow().as_ref().map_or(kept, |counted| counted.risks.clone())
+        let last = self.last.borrow();
+        last.as_ref().filter(|counted| counted.silent == silent).map_or(kept, |counted| counted.risks.clone())
     }
+}
+
+fn silent_nodes(state: &State) -> Vec<(NodeId, i64)> {
+    state.nodes().filter(|node| node.health == Health::Suspect).map(|node| (node.id, node.since_ns)).collect()
 }

@@ -47,6 +47,7 @@ begun=$EPOCHREALTIME
 node=$!
 until "$BIN/dfsctl" --meta "$address" --deadline 1s ls / >/dev/null 2>&1; do
     kill -0 "$node" 2>/dev/null || die "the node has ended: $(tail -n 3 "$base/log")"
+    [ $((EPOCHSECONDS - ${begun%[.,]*})) -lt 600 ] || die "the node does not serve: $(tail -n 3 "$base/log")"
 done
 row "a real node lists its root after, s" "$(python3 -c "print(round($EPOCHREALTIME - $begun, 2))")"
 each=$(($(resident "$node") / files))

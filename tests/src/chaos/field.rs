@@ -119,14 +119,19 @@ impl Field {
     pub(super) fn round(&mut self, seed: u64, length: Duration, script: Option<&[Strike]>) -> Result<()> {
         println!("round of seed {seed}");
         self.workers.start(seed)?;
-        let begun = Instant::now();
+        let mut begun = Instant::now();
         for strike in script.map_or_else(|| schedule::plan(seed, &self.shape, length), <[Strike]>::to_vec) {
             while begun.elapsed() < strike.at {
                 self.tick()?;
             }
+            let due = Instant::now();
             while !self.strike(&strike).with_context(|| strike.fault.to_string())? && script.is_some() {
-                ensure!(begun.elapsed() < length + wait::PATIENCE, "never possible: {}", strike.fault);
+                ensure!(due.elapsed() < wait::PATIENCE, "never possible: {}", strike.fault);
                 self.tick()?;
+            }
+            // What follows waits too, so that no fault of a script is cut short.
+            if script.is_some() {
+                begun += due.elapsed();
             }
         }
         while begun.elapsed() < length {

@@ -89,7 +89,7 @@ fn stale_reads_after_the_lease_are_noticed() {
 
 #[test]
 fn a_repair_that_never_ends_is_noticed() {
-    is_found("jobs-not-leased", 1);
+    is_found("jobs-not-leased", 17);
 }
 
 #[test]

@@ -142,8 +142,8 @@ pub(super) struct Soft {
     pub(super) given_up: u64,
     /// Until when space that is being freed is expected to show up.
     pub(super) freeing_until: Option<Instant>,
-    /// Whether cluster time was found to be ahead of the clocks of the storage nodes.
-    is_ahead: bool,
+    /// Since when cluster time has seemed ahead of the clocks of the storage nodes, and whether that was logged.
+    ahead: Option<(Instant, bool)>,
     /// Cluster time at the last look.
     clock: (i64, Instant),
     /// Since when no step of a clock has made anything look older than it is.
@@ -188,7 +188,7 @@ impl Soft {
             pinned: Pinned::default(),
             given_up: 0,
             freeing_until: None,
-            is_ahead: false,
+            ahead: None,
             clock: (began_ns, now),
             steady_since: now,
             rng: StdRng::from_os_rng(),
@@ -304,14 +304,22 @@ impl Soft {
             now_ns.saturating_sub(clock_ns.saturating_add(passed))
         };
         let ahead_ns = garbage::ahead(reports.filter_map(|(_, report)| report.clock.map(ahead)).collect());
-        if ahead_ns > 0 && !std::mem::replace(&mut self.is_ahead, ahead_ns > 0) {
+        if self.must_blame_clocks(ahead_ns > 0, now) {
             tracing::error!(
                 seconds = ahead_ns / 1_000_000_000,
                 "the time of the cluster is ahead of the clocks of its storage nodes: correct the clocks of all machines; removed data is still kept for its full time"
             );
         }
-        self.is_ahead = ahead_ns > 0;
         Some(ahead_ns)
+    }
+
+    /// True once, when cluster time has been ahead for longer than one report is used. A heartbeat that the network has
+    /// held back looks like a clock that is behind.
+    fn must_blame_clocks(&mut self, is_ahead: bool, now: Instant) -> bool {
+        self.ahead = is_ahead.then(|| self.ahead.unwrap_or((now, false)));
+        self.ahead.as_mut().is_some_and(|(since, is_logged)| {
+            now.saturating_duration_since(*since) > CLOCK_REPORT_TTL && !std::mem::replace(is_logged, true)
+        })
     }
 
     /// Trash was removed early because space was short.
@@ -440,6 +448,15 @@ mod tests {
         soft.watch_clock(146 * second, at(13));
         soft.watch_clock(147 * second, at(14));
         assert_eq!(soft.steady_since, at(13));
+    }
+
+    #[test]
+    fn clocks_are_not_blamed_for_heartbeats_that_came_late() {
+        let start = Instant::now();
+        let mut soft = Soft::new(1, 0, &Settings::default(), start);
+        let looks = [(0, true), (50, true), (51, false), (70, true), (130, true), (131, true), (500, true)];
+        let blames = |(s, is_ahead): &(u64, bool)| soft.must_blame_clocks(*is_ahead, start + Duration::from_secs(*s));
+        assert_eq!(looks.into_iter().filter(blames).collect::<Vec<_>>(), [(131, true)]);
     }
 
     #[test]

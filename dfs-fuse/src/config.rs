@@ -68,9 +68,15 @@ pub(crate) struct Args {
     /// none: only when the file is closed or synced
     #[arg(long, env = "DFS_COMMIT", value_name = "SECONDS", default_value = "30")]
     pub(crate) commit: TimeOrNone,
-    /// What becomes of unpublished changes when their program is killed: discard all but appended bytes; or keep all, for
-    /// databases that do not sync each transaction
-    #[arg(long, env = "DFS_KILLED", value_name = "WHAT", default_value = "discard")]
+    /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
+    /// default with --write-once)
+    #[arg(
+        long,
+        env = "DFS_KILLED",
+        value_name = "WHAT",
+        default_value = "keep",
+        default_value_if("write_once", "true", "discard")
+    )]
     pub(crate) killed: Killed,
     /// Threads for network and protocol; one moves about 2 GB/s
     #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
@@ -161,8 +167,8 @@ pub(crate) enum Killed {
 
 /// What mount(2) itself is told.
 ///
-/// The defaults are those of a local file system when root mounts. For other users fusermount3 adds nodev and nosuid itself.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+/// The default is `nosuid,nodev`: otherwise any client of the cluster could gain root on every other client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MountFlags {
     pub(crate) no_dev: bool,
     pub(crate) no_suid: bool,
@@ -174,6 +180,20 @@ pub(crate) struct MountFlags {
     pub(crate) sync: bool,
     /// Change the flags of a mount that is there.
     pub(crate) remount: bool,
+}
+
+impl Default for MountFlags {
+    fn default() -> Self {
+        Self {
+            no_dev: true,
+            no_suid: true,
+            no_exec: false,
+            no_atime: false,
+            no_symfollow: false,
+            sync: false,
+            remount: false,
+        }
+    }
 }
 
 /// The command line cannot be used.
@@ -424,9 +444,9 @@ mod tests {
         assert_eq!(args.client.read_ahead.0, 8 << 20);
         assert!(args.allow_other && args.foreground);
         assert_eq!(args.cache.0, Duration::ZERO, "mount options win");
-        assert_eq!(args.killed, Killed::Discard);
-        let args = parse("a:1 /m -o killed=keep").expect("good");
         assert_eq!(args.killed, Killed::Keep);
+        assert_eq!(parse("a:1 /m -o killed=discard").expect("good").killed, Killed::Discard);
+        assert_eq!(parse("a:1 /m -o write_once").expect("good").killed, Killed::Discard);
     }
 
     #[test]
@@ -444,7 +464,7 @@ mod tests {
         };
         assert_eq!(flags, all);
         let flags = parse("a:1 /m -o nodev,nosuid,noexec,sync,dev,suid,exec,async").expect("good").mount_flags;
-        assert_eq!(flags, MountFlags::default(), "the last one counts");
+        assert_eq!(flags, MountFlags { no_dev: false, no_suid: false, ..MountFlags::default() }, "the last one counts");
     }
 
     #[test]

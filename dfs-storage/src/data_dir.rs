@@ -499,6 +499,8 @@ impl Claim {
         check_foreign(path)?;
         let lock = durable::lock_dir(path).map_err(failed)?;
         let lock = lock.ok_or_else(|| DataDirError::Locked { path: path.into() })?;
+        let not_private = |source| DataDirError::Io { action: "set mode 0700 on", path: path.into(), source };
+        durable::make_private(path).map_err(not_private)?;
         let stamp = read_identity(path)?;
         let mounts = stamp.as_ref().map(|stamp| stamp.mounts.clone()).unwrap_or_default();
         Ok(Self { path: path.into(), stamp, mounts, lock })

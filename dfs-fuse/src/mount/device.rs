@@ -191,7 +191,7 @@ mod tests {
             read_only: true,
             allow_other: false,
             default_permissions: true,
-            flags: MountFlags::default(),
+            flags: MountFlags { no_dev: false, no_suid: false, ..MountFlags::default() },
         }
     }
 
@@ -204,11 +204,7 @@ mod tests {
     #[test]
     fn flags_for_mount() {
         assert_eq!(flags(&request()), libc::MS_RDONLY);
-        let flags = flags(&Request {
-            flags: MountFlags { no_dev: true, no_suid: true, ..MountFlags::default() },
-            read_only: false,
-            ..request()
-        });
+        let flags = flags(&Request { flags: MountFlags::default(), read_only: false, ..request() });
         assert_eq!(flags, libc::MS_NODEV | libc::MS_NOSUID);
     }
 }

@@ -50,6 +50,9 @@ use crate::{
 /// The directory could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum AnewError {
+    /// The recorded term has no successor.
+    #[error("cannot start a new term: the recorded term is the largest possible one; restore an earlier backup")]
+    TermOverflow,
     /// The backup cannot be used.
     #[error("{path}: {source}")]
     Backup {
@@ -304,6 +307,7 @@ async fn look(dir: &DataDir) -> Result<(Remains, Origin), AnewError> {
 /// The common steps of restore and rescue.
 async fn found(dir: &DataDir, me: &Member, origin: Origin, restored: Restored) -> Result<u64, AnewError> {
     let Origin { mut state, last, voted, now_ns, cluster, epoch, has_lost, next } = origin;
+    let next_term = voted.max(last.leader_id.term).checked_add(1).ok_or(AnewError::TermOverflow)?;
     crash::point(Point::AnewBegun);
     let done_ns = restored.done_ns.max(now_ns);
     // Nothing in the trash becomes older while the cluster is down.
@@ -331,7 +335,7 @@ async fn found(dir: &DataDir, me: &Member, origin: Origin, restored: Restored) -
     }
     journal::remove(&path)?;
     let mut log = LogStore::open(&path)?;
-    log.save_vote(&Vote::new(voted.max(last.leader_id.term) + 1, me.raft_id)).await.map_err(raft)?;
+    log.save_vote(&Vote::new(next_term, me.raft_id)).await.map_err(raft)?;
     crash::point(Point::AnewVoted);
     log.purge(last).await.map_err(raft)?;
     log.close().await.map_err(raft)?;

@@ -230,6 +230,7 @@ impl DataDir {
         let Some(lock) = durable::lock_dir(path).map_err(io)? else {
             return Err(DataDirError::Locked { path: path.to_owned() });
         };
+        durable::make_private(path).map_err(io)?;
         let fresh = Identity {
             kind: KIND.into(),
             format: FORMAT,

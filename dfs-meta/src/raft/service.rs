@@ -76,15 +76,15 @@ impl Service {
                 format!("this is {} (raft id {}), the message is for raft id {}", me.name, me.raft_id, request.target);
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
-        if let (Some(ours), false) = (self.core.cluster.get(), request.cluster_id.is_empty())
+        if let Some(ours) = self.core.cluster.get()
             && request.cluster_id != ours.as_bytes()
         {
-            let theirs = ClusterId::from_slice(&request.cluster_id).map_or("?".into(), |id| id.to_string());
+            let theirs = ClusterId::from_slice(&request.cluster_id).map_or("(none)".into(), |id| id.to_string());
             let message = format!("{} is of cluster {ours}, the message is of cluster {theirs}", me.name);
             return Err(RpcError::new(ErrorCode::WrongCluster, message));
         }
         let epoch = self.core.cluster.epoch();
-        if self.core.cluster.get().is_some() && !request.cluster_id.is_empty() && request.epoch != epoch {
+        if self.core.cluster.get().is_some() && request.epoch != epoch {
             let message = format!(
                 "{} is of epoch {epoch}, the message is of epoch {}: the metadata was restored or rescued in between",
                 me.name, request.epoch
@@ -175,6 +175,22 @@ impl Service {
     }
 }
 
+/// Largest accepted difference between the term of a message and the local term. A century of elections stays below it,
+/// and it takes 2^32 hostile messages to overflow the term.
+const MAX_TERM_JUMP: u64 = 1 << 32;
+
+/// Rejects a term that no election can have produced. An absolute limit would not do: a message just below the limit
+/// would make every later election invalid.
+fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
+    let local = raft.metrics().borrow().current_term;
+    let term = vote.leader_id.term;
+    if term.saturating_sub(local) > MAX_TERM_JUMP {
+        let message = format!("cannot accept term {term}: it is implausibly far ahead of the local term {local}");
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
+}
+
 fn decode<T: DeserializeOwned>(payload: &Bytes) -> Result<T, RpcError> {
     decode_whole(payload).map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
 }
@@ -195,6 +211,7 @@ impl RaftService for Service {
         let request = request.into_inner();
         let raft = self.check(&request)?;
         let rpc: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
+        check_term(raft, &rpc.vote)?;
         let answer = raft.append_entries(rpc).await.map_err(|e: RaftError<RaftId>| stopped(e))?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.core.heard_ns.store(boot_now_ns(), Ordering::Release);
@@ -210,6 +227,7 @@ impl RaftService for Service {
         let raft = self.check(&request)?;
         self.may_vote(request.handover)?;
         let rpc: VoteRequest<RaftId> = decode(&request.payload)?;
+        check_term(raft, &rpc.vote)?;
         if request.handover {
             handover::let_go(raft, rpc.vote).await?;
         }
@@ -230,6 +248,7 @@ impl RaftService for Service {
         let header = first.ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "snapshot without a header"))?;
         let raft = self.check(&header)?;
         let received = self.receiver.receive(&header, parts).await?;
+        check_term(raft, &received.vote)?;
         let answer = raft.install_full_snapshot(received.vote, received.snapshot).await.map_err(stopped)?;
         drop(received.turn);
         reply(&answer)
@@ -248,6 +267,7 @@ impl RaftService for Service {
         let raft = self.check(&request)?;
         self.may_vote(true)?;
         let vote: Vote = decode(&request.payload)?;
+        check_term(raft, &vote)?;
         handover::stand(&self.core, raft, vote).await?;
         reply(&())
     }

@@ -335,7 +335,7 @@ fn kill_writer(left: &Path) -> Result<()> {
 #[test]
 fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount_with("timeout=8s")?;
+    let mount = cluster.mount_with("timeout=8s,killed=discard")?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");
     fs::create_dir(&inner)?;
@@ -367,7 +367,7 @@ fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
 #[test]
 fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("killed=discard")?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");
     fs::create_dir(&inner)?;

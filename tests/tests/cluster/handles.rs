@@ -119,7 +119,7 @@ fn exit_without_close_publishes() -> Result<()> {
 #[test]
 fn a_writer_killed_by_a_signal_publishes_nothing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mut mount = cluster.mount()?;
+    let mut mount = cluster.mount_with("killed=discard")?;
     files::write(&mount.join("old"), b"whole old content")?;
     for (name, signal) in [("new", libc::SIGKILL), ("old", libc::SIGKILL), ("terminated", libc::SIGTERM)] {
         write_until_killed(">", &mount.join(name), &files::noise(1, CHUNK + 100_000), signal)?;
@@ -136,7 +136,7 @@ fn a_writer_killed_by_a_signal_publishes_nothing() -> Result<()> {
 #[test]
 fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mut mount = cluster.mount()?;
+    let mut mount = cluster.mount_with("killed=discard")?;
     // The last thread to end closes the file.
     let script = "import os, sys, threading\n\
                   os.write(os.open(sys.argv[1], os.O_CREAT | os.O_WRONLY), b'half')\n\
@@ -158,7 +158,7 @@ fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
 #[test]
 fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (mount, other) = (cluster.mount()?, cluster.mount()?);
+    let (mount, other) = (cluster.mount_with("killed=discard")?, cluster.mount()?);
     let mut lines = String::new();
     for signal in [libc::SIGTERM, libc::SIGKILL] {
         let line = format!("before signal {signal}\n");
@@ -172,7 +172,7 @@ fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
 #[test]
 fn with_killed_keep_everything_that_a_killed_program_has_written_is_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (mount, other) = (cluster.mount_with("killed=keep")?, cluster.mount()?);
+    let (mount, other) = (cluster.mount()?, cluster.mount()?);
     files::write(&mount.join("f"), b"old content")?;
     write_until_killed("1<>", &mount.join("f"), b"new", libc::SIGKILL)?;
     wait::until("others see it", || fs::read(other.join("f")).is_ok_and(|content| content == b"new content"))?;

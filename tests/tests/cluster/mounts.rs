@@ -78,10 +78,10 @@ fn a_mount_by_root_serves_all_users_and_the_kernel_checks_their_rights() -> Resu
 }
 
 #[test]
-fn set_user_id_and_devices_count_unless_switched_off() -> Result<()> {
+fn setuid_and_devices_require_suid_and_dev_options() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
-    let mut mount = cluster.mount()?;
+    let mut mount = cluster.mount_with("suid,dev")?;
     chmod(mount.path(), 0o755)?;
     let (id, null) = (mount.join("id"), mount.join("null"));
     fs::copy("/usr/bin/id", &id)?;
@@ -96,7 +96,11 @@ fn set_user_id_and_devices_count_unless_switched_off() -> Result<()> {
     ensure!(as_user(1, 1, "sh", &["-c", &format!("echo y >> {}", text(&writable))])?.code == 0);
     ensure!(fs::metadata(&writable)?.mode() & 0o7777 == 0o777, "{:o}", fs::metadata(&writable)?.mode());
     mount.stop()?;
-    let mount = cluster.mount_with("nosuid,nodev,noexec,noatime")?;
+    let mut mount = cluster.mount()?;
+    ensure!(as_user(1, 1, text(&mount.join("id")), &["-u"])?.stdout.trim() == "1", "nosuid is the default");
+    ensure!(errno(File::open(mount.join("null"))) == libc::EACCES, "nodev is the default");
+    mount.stop()?;
+    let mount = cluster.mount_with("noexec,noatime")?;
     let line = mount_options(mount.path())?;
     ensure!(["nosuid", "nodev", "noexec", "noatime"].iter().all(|option| line.contains(option)), "{line}");
     ensure!(errno(File::open(mount.join("null"))) == libc::EACCES);

@@ -4,7 +4,7 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     io::{self, BufWriter, Write},
-    os::unix::process::CommandExt as _,
+    os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
     path::Path,
     process::Command,
 };
@@ -66,7 +66,10 @@ fn stream(context: &Context, out: impl Write, failed: impl Fn(io::Error) -> Fail
 
 fn write(context: &Context, path: &Path) -> Result<(), Failure> {
     let named = |error: io::Error| Failure::io(format!("cannot write {}", path.display()), &error);
-    let mut out = BufWriter::with_capacity(BUFFER_BYTES, File::create(path).map_err(named)?);
+    // A backup lists every file name. A leftover temporary file is removed because it may have a wider mode.
+    durable::remove_file(path).map_err(named)?;
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(named)?;
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     context.with_dfs(async |dfs| Ok(dfs.backup(|part| out.write_all(part)).await?))?;
     let file = out.into_inner().map_err(|error| named(error.into_error()))?;
     file.sync_all().map_err(named)

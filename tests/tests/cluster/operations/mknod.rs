@@ -12,11 +12,11 @@ use std::{
 
 use anyhow::{Result, ensure};
 use rustix::{
-    fs::{CWD, FileType, Mode, lstat, makedev, mknodat},
+    fs::{CWD, FileType, Mode, OFlags, lstat, makedev, mknodat},
     io::Errno,
 };
 
-use super::{file, mounted, refused};
+use super::{file, mounted, open, refused};
 
 #[test]
 fn pipes_and_sockets_carry_bytes() -> Result<()> {
@@ -55,7 +55,7 @@ fn devices_and_plain_files() -> Result<()> {
         ensure!((FileType::from_raw_mode(attr.st_mode), attr.st_rdev) == (kind, device), "{name}: {attr:?}");
         ensure!(attr.st_mode & 0o7777 == 0o600, "{name}: {attr:?}");
     }
-    fs::write(mount.join("null"), b"to /dev/null")?;
+    refused(Errno::ACCESS, open(&mount.join("null"), OFlags::WRONLY))?; // the mount is nodev
     ensure!(lstat(mount.join("null"))?.st_size == 0);
     fs::write(mount.join("plain"), b"content")?;
     ensure!(fs::read(mount.join("plain"))? == b"content");

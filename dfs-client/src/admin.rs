@@ -26,7 +26,10 @@ impl Dfs {
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusResponse, Error> {
         let what = || "state of the cluster".to_owned();
         let ask = |c, q| async move { admin(c).cluster_status(q).await };
-        self.shared.cluster.call(&what, v1::ClusterStatusRequest {}, ask).await
+        self.shared
+            .cluster
+            .call(&what, v1::ClusterStatusRequest {}, ask)
+            .await
     }
 
     /// State of the metadata node at `address`, which is asked directly and only once.
@@ -45,7 +48,12 @@ impl Dfs {
     pub async fn trigger_snapshot(&self) -> Result<u64, Error> {
         let what = || "writing a metadata snapshot".to_owned();
         let ask = |c, q| async move { admin(c).trigger_snapshot(q).await };
-        Ok(self.shared.cluster.call(&what, v1::TriggerSnapshotRequest {}, ask).await?.applied_index)
+        Ok(self
+            .shared
+            .cluster
+            .call(&what, v1::TriggerSnapshotRequest {}, ask)
+            .await?
+            .applied_index)
     }
 
     /// A page of the trash, in the order of paths: at most `limit` entries after `after` that match `filter`. `next` is
@@ -60,7 +68,11 @@ impl Dfs {
         limit: u32,
     ) -> Result<v1::ListTrashResponse, Error> {
         let what = || "listing the trash".to_owned();
-        let request = v1::ListTrashRequest { filter: Some(filter), after, limit };
+        let request = v1::ListTrashRequest {
+            filter: Some(filter),
+            after,
+            limit,
+        };
         let ask = |c, q| async move { admin(c).list_trash(q).await };
         self.shared.cluster.call(&what, request, ask).await
     }
@@ -76,7 +88,11 @@ impl Dfs {
         dry_run: bool,
     ) -> Result<v1::EmptyTrashResponse, Error> {
         let what = || "emptying the trash".to_owned();
-        let request = v1::EmptyTrashRequest { filter: Some(filter), after, dry_run };
+        let request = v1::EmptyTrashRequest {
+            filter: Some(filter),
+            after,
+            dry_run,
+        };
         let ask = |c, q| async move { admin(c).empty_trash(q).await };
         self.shared.cluster.call(&what, request, ask).await
     }
@@ -85,10 +101,18 @@ impl Dfs {
     ///
     /// # Errors
     /// `InvalidArgument` for more than ten years; no answer within the deadline.
-    pub async fn trash_retention(&self, retention: Option<Duration>) -> Result<(Duration, u64), Error> {
+    pub async fn trash_retention(
+        &self,
+        retention: Option<Duration>,
+    ) -> Result<(Duration, u64), Error> {
         let what = || "retention of the trash".to_owned();
-        let retention_ms = retention.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let request = v1::TrashRetentionRequest { set: retention.is_some(), retention_ms };
+        let retention_ms = retention.map_or(0, |time| {
+            u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+        });
+        let request = v1::TrashRetentionRequest {
+            set: retention.is_some(),
+            retention_ms,
+        };
         let ask = |c, q| async move { admin(c).trash_retention(q).await };
         let answer = self.shared.cluster.call(&what, request, ask).await?;
         Ok((Duration::from_millis(answer.retention_ms), answer.versions))
@@ -99,10 +123,20 @@ impl Dfs {
     /// # Errors
     /// `NotFound` if the content is not in the trash or the directory does not exist; `AlreadyExists`; no answer within
     /// the deadline.
-    pub async fn restore(&self, file_id: FileId, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
+    pub async fn restore(
+        &self,
+        file_id: FileId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<Attr, Error> {
         let what = format!("restoring version {file_id}");
-        let (id, name) = (file_id.as_bytes().to_vec().into(), name.to_vec().into());
-        let op = Op::Restore(v1::Restore { file_id: id, parent: parent.0, name });
+        let id = file_id.as_bytes().to_vec().into();
+        let name = name.to_vec().into();
+        let op = Op::Restore(v1::Restore {
+            file_id: id,
+            parent: parent.0,
+            name,
+        });
         attr(self.shared.cluster.mutate(what, op).await?.1.attr)
     }
 
@@ -113,7 +147,16 @@ impl Dfs {
     pub async fn repair_status(&self, failures: u32) -> Result<v1::RepairStatusResponse, Error> {
         let what = || "state of repair".to_owned();
         let ask = |c, q| async move { admin(c).repair_status(q).await };
-        self.shared.cluster.call(&what, v1::RepairStatusRequest { failures_limit: failures }, ask).await
+        self.shared
+            .cluster
+            .call(
+                &what,
+                v1::RepairStatusRequest {
+                    failures_limit: failures,
+                },
+                ask,
+            )
+            .await
     }
 
     /// A page of the chunks that lack copies, those with the fewest copies first. `after` is the last chunk of the
@@ -127,8 +170,15 @@ impl Dfs {
         after: Option<&v1::QueuedChunk>,
     ) -> Result<v1::RepairQueueResponse, Error> {
         let what = || "chunks that wait for repair".to_owned();
-        let after = after.map(|chunk| (chunk.chunk_id.clone(), chunk.live)).unwrap_or_default();
-        let request = v1::RepairQueueRequest { limit, after: after.0, after_live: after.1, chunk_ids: vec![] };
+        let after = after
+            .map(|chunk| (chunk.chunk_id.clone(), chunk.live))
+            .unwrap_or_default();
+        let request = v1::RepairQueueRequest {
+            limit,
+            after: after.0,
+            after_live: after.1,
+            chunk_ids: vec![],
+        };
         let ask = |c, q| async move { admin(c).repair_queue(q).await };
         self.shared.cluster.call(&what, request, ask).await
     }
@@ -138,10 +188,19 @@ impl Dfs {
     /// # Errors
     /// No answer within the deadline.
     pub async fn find_chunks(&self, chunks: &[ChunkId]) -> Result<v1::RepairQueueResponse, Error> {
-        let chunk_ids = chunks.iter().map(|id| convert::id_bytes(id.as_bytes())).collect();
-        let request = v1::RepairQueueRequest { chunk_ids, ..Default::default() };
+        let chunk_ids = chunks
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
+        let request = v1::RepairQueueRequest {
+            chunk_ids,
+            ..Default::default()
+        };
         let ask = |c, q| async move { admin(c).repair_queue(q).await };
-        self.shared.cluster.call(&|| "finding chunks".to_owned(), request, ask).await
+        self.shared
+            .cluster
+            .call(&|| "finding chunks".to_owned(), request, ask)
+            .await
     }
 
     /// Repairs `chunks` (if empty: all) at once, even if their repair was postponed after failures.
@@ -150,19 +209,34 @@ impl Dfs {
     /// No answer within the deadline.
     pub async fn repair_now(&self, chunks: &[ChunkId]) -> Result<v1::RepairNowResponse, Error> {
         let what = || "repairing at once".to_owned();
-        let chunk_ids = chunks.iter().map(|id| convert::id_bytes(id.as_bytes())).collect();
+        let chunk_ids = chunks
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
         let ask = |c, q| async move { admin(c).repair_now(q).await };
-        self.shared.cluster.call(&what, v1::RepairNowRequest { chunk_ids }, ask).await
+        self.shared
+            .cluster
+            .call(&what, v1::RepairNowRequest { chunk_ids }, ask)
+            .await
     }
 
     /// Changes the limits of repair. Limits that the request does not name stay. Returns the new limits.
     ///
     /// # Errors
     /// A limit is out of range; no answer within the deadline.
-    pub async fn set_repair_limits(&self, request: v1::SetRepairLimitsRequest) -> Result<v1::RepairLimits, Error> {
+    pub async fn set_repair_limits(
+        &self,
+        request: v1::SetRepairLimitsRequest,
+    ) -> Result<v1::RepairLimits, Error> {
         let what = || "changing the limits of repair".to_owned();
         let ask = |c, q| async move { admin(c).set_repair_limits(q).await };
-        Ok(self.shared.cluster.call(&what, request, ask).await?.limits.unwrap_or_default())
+        Ok(self
+            .shared
+            .cluster
+            .call(&what, request, ask)
+            .await?
+            .limits
+            .unwrap_or_default())
     }
 
     /// Changes the number of copies of each chunk and the write quorum, unless it is a dry run.
@@ -185,7 +259,10 @@ impl Dfs {
     pub async fn scrub_status(&self) -> Result<v1::ScrubStatusResponse, Error> {
         let what = || "status of scrubs".to_owned();
         let ask = |c, q| async move { admin(c).scrub_status(q).await };
-        self.shared.cluster.call(&what, v1::ScrubStatusRequest {}, ask).await
+        self.shared
+            .cluster
+            .call(&what, v1::ScrubStatusRequest {}, ask)
+            .await
     }
 
     /// Orders storage nodes (if empty: all) to start, pause or resume their scrubs. Returns the number of the order.
@@ -195,7 +272,10 @@ impl Dfs {
     pub async fn order_scrub(&self, verb: ScrubVerb, nodes: &[u32]) -> Result<u64, Error> {
         let what = || "an order about scrubs".to_owned();
         let verb = convert::disk::scrub_verb_to_wire(verb).into();
-        let request = v1::OrderScrubRequest { verb, node_ids: nodes.to_vec() };
+        let request = v1::OrderScrubRequest {
+            verb,
+            node_ids: nodes.to_vec(),
+        };
         let ask = |c, q| async move { admin(c).order_scrub(q).await };
         Ok(self.shared.cluster.call(&what, request, ask).await?.number)
     }
@@ -205,7 +285,10 @@ impl Dfs {
     ///
     /// # Errors
     /// There is no such node, or its state does not allow the change; no answer within the deadline.
-    pub async fn change_node(&self, request: v1::ChangeNodeRequest) -> Result<v1::ChangeNodeResponse, Error> {
+    pub async fn change_node(
+        &self,
+        request: v1::ChangeNodeRequest,
+    ) -> Result<v1::ChangeNodeResponse, Error> {
         let what = || "changing a storage node".to_owned();
         let ask = |c, q| async move { admin(c).change_node(q).await };
         self.shared.cluster.call(&what, request, ask).await
@@ -218,7 +301,10 @@ impl Dfs {
     pub async fn rebalance(&self, verb: v1::RebalanceVerb) -> Result<v1::RebalanceResponse, Error> {
         let what = || "rebalance of the storage nodes".to_owned();
         let ask = |c, q| async move { admin(c).rebalance(q).await };
-        self.shared.cluster.call(&what, v1::RebalanceRequest { verb: verb.into() }, ask).await
+        self.shared
+            .cluster
+            .call(&what, v1::RebalanceRequest { verb: verb.into() }, ask)
+            .await
     }
 
     /// The clients that have a pending version of a file, and those that have one of `versions` (at most 1024) open for
@@ -226,18 +312,38 @@ impl Dfs {
     ///
     /// # Errors
     /// No answer within the deadline.
-    pub async fn file_users(&self, ino: InodeId, versions: &[FileId]) -> Result<v1::FileUsersResponse, Error> {
+    pub async fn file_users(
+        &self,
+        ino: InodeId,
+        versions: &[FileId],
+    ) -> Result<v1::FileUsersResponse, Error> {
         let what = || format!("users of inode {ino}");
         let ask = |c, q| async move { admin(c).file_users(q).await };
-        let versions = versions.iter().map(|id| convert::id_bytes(id.as_bytes())).collect();
-        self.shared.cluster.call(&what, v1::FileUsersRequest { ino: ino.0, versions }, ask).await
+        let versions = versions
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
+        self.shared
+            .cluster
+            .call(
+                &what,
+                v1::FileUsersRequest {
+                    ino: ino.0,
+                    versions,
+                },
+                ask,
+            )
+            .await
     }
 
     /// Events of the cluster that match the request.
     ///
     /// # Errors
     /// `InvalidArgument` for a kind that does not exist; no answer within the deadline.
-    pub async fn list_events(&self, request: v1::ListEventsRequest) -> Result<v1::ListEventsResponse, Error> {
+    pub async fn list_events(
+        &self,
+        request: v1::ListEventsRequest,
+    ) -> Result<v1::ListEventsResponse, Error> {
         let what = || "events of the cluster".to_owned();
         let ask = |c, q| async move { admin(c).list_events(q).await };
         self.shared.cluster.call(&what, request, ask).await
@@ -246,7 +352,13 @@ impl Dfs {
     /// Addresses of all known metadata nodes: those that the cluster reported, or else the configured ones.
     #[must_use]
     pub fn meta_addresses(&self) -> Vec<String> {
-        self.shared.cluster.endpoints.known().iter().map(ToString::to_string).collect()
+        self.shared
+            .cluster
+            .endpoints
+            .known()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Adds the metadata node `name` at `address` to the cluster, in place of the member `replaces` if given. `step` is
@@ -278,7 +390,12 @@ impl Dfs {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
                     Ok(Some(change)) => step(&change),
-                    Ok(None) => return Err(Error::new(ErrorCode::Indeterminate, format!("{}: cut off", what()))),
+                    Ok(None) => {
+                        return Err(Error::new(
+                            ErrorCode::Indeterminate,
+                            format!("{}: cut off", what()),
+                        ));
+                    }
                     Err(status) => break RpcError::from(status),
                 }
             };
@@ -286,7 +403,10 @@ impl Dfs {
             // first hands over the leadership.
             let again = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
             if !again || tokio::time::Instant::now() >= deadline {
-                return Err(Error::new(error.code, format!("{}: {}", what(), error.message)));
+                return Err(Error::new(
+                    error.code,
+                    format!("{}: {}", what(), error.message),
+                ));
             }
             cluster.endpoints.failed(&seen, &error);
             tokio::time::sleep(LEADER_PAUSE).await;
@@ -300,7 +420,9 @@ impl Dfs {
     pub async fn remove_meta_node(&self, name: &str) -> Result<Vec<String>, Error> {
         let what = || format!("removing metadata node {name}");
         let ask = |c, q| async move { admin(c).remove_meta_node(q).await };
-        let request = v1::RemoveMetaNodeRequest { name: name.to_owned() };
+        let request = v1::RemoveMetaNodeRequest {
+            name: name.to_owned(),
+        };
         Ok(self.shared.cluster.call(&what, request, ask).await?.voters)
     }
 
@@ -312,7 +434,9 @@ impl Dfs {
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<(String, Duration), Error> {
         let what = || "handing the leadership over".to_owned();
         let ask = |c, q| async move { admin(c).transfer_leader(q).await };
-        let request = v1::TransferLeaderRequest { to: to.unwrap_or_default().to_owned() };
+        let request = v1::TransferLeaderRequest {
+            to: to.unwrap_or_default().to_owned(),
+        };
         let answer = self.shared.cluster.call(&what, request, ask).await?;
         Ok((answer.leader, Duration::from_micros(answer.pause_us)))
     }
@@ -322,21 +446,35 @@ impl Dfs {
     /// # Errors
     /// There is no leader, the stream ended early, or `part` failed. The bytes that `part` got are not a usable backup
     /// then.
-    pub async fn backup(&self, mut part: impl FnMut(&[u8]) -> std::io::Result<()>) -> Result<(), Error> {
+    pub async fn backup(
+        &self,
+        mut part: impl FnMut(&[u8]) -> std::io::Result<()>,
+    ) -> Result<(), Error> {
         let what = || "backup of the metadata".to_owned();
         let ask = |c, q| async move { admin(c).backup(q).await };
-        let mut parts = self.shared.cluster.call(&what, v1::BackupRequest {}, ask).await?;
+        let mut parts = self
+            .shared
+            .cluster
+            .call(&what, v1::BackupRequest {}, ask)
+            .await?;
         loop {
             let next = tokio::time::timeout(BACKUP_STALL_TIMEOUT, parts.message()).await;
-            let next = next.map_err(|_| Error::new(ErrorCode::TimedOut, format!("{}: it stopped coming", what())))?;
+            let next = next.map_err(|_| {
+                Error::new(
+                    ErrorCode::TimedOut,
+                    format!("{}: it stopped coming", what()),
+                )
+            })?;
             match next {
-                Ok(Some(next)) => {
-                    part(&next.data).map_err(|error| Error::new(ErrorCode::Io, format!("{}: {error}", what())))?
-                }
+                Ok(Some(next)) => part(&next.data)
+                    .map_err(|error| Error::new(ErrorCode::Io, format!("{}: {error}", what())))?,
                 Ok(None) => return Ok(()),
                 Err(status) => {
                     let error = RpcError::from(status);
-                    return Err(Error::new(error.code, format!("{}: {}", what(), error.message)));
+                    return Err(Error::new(
+                        error.code,
+                        format!("{}: {}", what(), error.message),
+                    ));
                 }
             }
         }
@@ -350,7 +488,11 @@ impl Dfs {
     pub async fn finish_restore(&self, dry_run: bool) -> Result<Option<v1::Restored>, Error> {
         let what = || "ending the time after a restore".to_owned();
         let ask = |c, q| async move { admin(c).finish_restore(q).await };
-        let answer = self.shared.cluster.call(&what, v1::FinishRestoreRequest { dry_run }, ask).await?;
+        let answer = self
+            .shared
+            .cluster
+            .call(&what, v1::FinishRestoreRequest { dry_run }, ask)
+            .await?;
         Ok(answer.restored.filter(|_| answer.was_restored))
     }
 
@@ -359,7 +501,11 @@ impl Dfs {
     /// # Errors
     /// No answer within the timeout of one call.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusResponse, Error> {
-        let ask = |c| async move { StorageServiceClient::new(c).node_status(v1::NodeStatusRequest {}).await };
+        let ask = |c| async move {
+            StorageServiceClient::new(c)
+                .node_status(v1::NodeStatusRequest {})
+                .await
+        };
         self.ask_once("storage node", address, ask).await
     }
 
@@ -367,13 +513,22 @@ impl Dfs {
     ///
     /// # Errors
     /// No answer within the timeout of one call.
-    pub(crate) async fn stat_chunks(&self, address: &str, chunk_ids: Vec<bytes::Bytes>) -> Result<Vec<bool>, Error> {
+    pub(crate) async fn stat_chunks(
+        &self,
+        address: &str,
+        chunk_ids: Vec<bytes::Bytes>,
+    ) -> Result<Vec<bool>, Error> {
         let request = v1::StatChunksRequest { chunk_ids };
         let ask = |c| async move { StorageServiceClient::new(c).stat_chunks(request).await };
         Ok(self.ask_once("storage node", address, ask).await?.present)
     }
 
-    async fn ask_once<R, Fut>(&self, what: &str, address: &str, ask: impl FnOnce(Channel) -> Fut) -> Result<R, Error>
+    async fn ask_once<R, Fut>(
+        &self,
+        what: &str,
+        address: &str,
+        ask: impl FnOnce(Channel) -> Fut,
+    ) -> Result<R, Error>
     where
         Fut: Future<Output = Result<Response<R>, Status>>,
     {

@@ -37,7 +37,9 @@ pub(crate) struct Grant {
 
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Arc<Self> {
-        let total_units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX >> 4).clamp(4, u32::MAX >> 4);
+        let total_units = u32::try_from(bytes / UNIT_BYTES)
+            .unwrap_or(u32::MAX >> 4)
+            .clamp(4, u32::MAX >> 4);
         let write_units = total_units - total_units / 4;
         let semaphore = |units: u32| Arc::new(Semaphore::new(units as usize));
         Arc::new(Self {
@@ -52,18 +54,29 @@ impl Budget {
 
     /// Bytes granted now, and the highest value so far.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        (self.granted.load(Ordering::Relaxed), self.peak.load(Ordering::Relaxed))
+        (
+            self.granted.load(Ordering::Relaxed),
+            self.peak.load(Ordering::Relaxed),
+        )
     }
 
     fn grant(self: &Arc<Self>, permits: Vec<OwnedSemaphorePermit>, bytes: u64) -> Grant {
         let granted = self.granted.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.peak.fetch_max(granted, Ordering::Relaxed);
-        Grant { budget: self.clone(), permits, bytes }
+        Grant {
+            budget: self.clone(),
+            permits,
+            bytes,
+        }
     }
 
     /// Grants memory to a reader if there is room.
     pub(crate) fn try_read(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
-        let permit = self.total.clone().try_acquire_many_owned(units(bytes, self.total_units)).ok()?;
+        let permit = self
+            .total
+            .clone()
+            .try_acquire_many_owned(units(bytes, self.total_units))
+            .ok()?;
         Some(self.grant(vec![permit], bytes))
     }
 
@@ -74,16 +87,34 @@ impl Budget {
 
     /// Grants memory to a writer if there is room.
     pub(crate) fn try_write(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
-        let write = self.writes.clone().try_acquire_many_owned(units(bytes, self.write_units)).ok()?;
-        let total = self.total.clone().try_acquire_many_owned(units(bytes, self.total_units)).ok()?;
+        let write = self
+            .writes
+            .clone()
+            .try_acquire_many_owned(units(bytes, self.write_units))
+            .ok()?;
+        let total = self
+            .total
+            .clone()
+            .try_acquire_many_owned(units(bytes, self.total_units))
+            .ok()?;
         Some(self.grant(vec![write, total], bytes))
     }
 
     /// Grants memory to a writer; waits for room.
     pub(crate) async fn write(self: &Arc<Self>, bytes: u64) -> Grant {
-        let write = self.writes.clone().acquire_many_owned(units(bytes, self.write_units)).await;
-        let total = self.total.clone().acquire_many_owned(units(bytes, self.total_units)).await;
-        let permits = [write, total].into_iter().map(|permit| permit.expect("the semaphores are never closed"));
+        let write = self
+            .writes
+            .clone()
+            .acquire_many_owned(units(bytes, self.write_units))
+            .await;
+        let total = self
+            .total
+            .clone()
+            .acquire_many_owned(units(bytes, self.total_units))
+            .await;
+        let permits = [write, total]
+            .into_iter()
+            .map(|permit| permit.expect("the semaphores are never closed"));
         self.grant(permits.collect(), bytes)
     }
 
@@ -99,7 +130,9 @@ impl Budget {
 }
 
 fn units(bytes: u64, max: u32) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(max).min(max)
+    u32::try_from(bytes.div_ceil(UNIT_BYTES))
+        .unwrap_or(max)
+        .min(max)
 }
 
 impl Grant {

@@ -14,14 +14,19 @@ tokio::task_local! {
 }
 
 /// Runs `work`, in which [`is_answered`] is true once `answered` is set.
-pub fn scope<T>(answered: Arc<AtomicBool>, work: impl Future<Output = T>) -> impl Future<Output = T> {
+pub fn scope<T>(
+    answered: Arc<AtomicBool>,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = T> {
     ANSWERED.scope(answered, work)
 }
 
 /// Whether the program was already told that the operation failed. Outside of [`scope`], nobody gets an early answer.
 #[must_use]
 pub fn is_answered() -> bool {
-    ANSWERED.try_with(|answered| answered.load(Ordering::Acquire)).unwrap_or(false)
+    ANSWERED
+        .try_with(|answered| answered.load(Ordering::Acquire))
+        .unwrap_or(false)
 }
 
 /// Lets `work` run in another task for the same program.

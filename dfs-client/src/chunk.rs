@@ -62,7 +62,12 @@ pub(crate) async fn put(
     put: Put<'_>,
 ) -> Result<Stored, RpcError> {
     let connection = nodes.connection(primary)?;
-    let forward = |id: &NodeId| nodes.address(*id).map(|at| v1::ForwardTo { node_id: id.0, address: at.to_string() });
+    let forward = |id: &NodeId| {
+        nodes.address(*id).map(|at| v1::ForwardTo {
+            node_id: id.0,
+            address: at.to_string(),
+        })
+    };
     let length = u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB");
     let header = v1::PutChunkHeader {
         cluster_id: convert::id_bytes(put.cluster_id.as_bytes()),
@@ -82,9 +87,12 @@ pub(crate) async fn put(
     let mut channel = connection.channel.clone();
     let call = async {
         let mut reader = stream::MessageReader::new(stream::call(&mut channel, request).await?);
-        stream::read_message(&mut reader)
-            .await?
-            .ok_or_else(|| RpcError::new(ErrorCode::Indeterminate, "the node ended the call without an answer"))
+        stream::read_message(&mut reader).await?.ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::Indeterminate,
+                "the node ended the call without an answer",
+            )
+        })
     };
     let answer: v1::PutChunkResponse = nodes.within(timeout, primary, &connection, call).await?;
     // The duration of a failed attempt is that of the nodes that failed, not of the primary.
@@ -124,36 +132,54 @@ pub(crate) async fn get(
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
     };
     let in_flight = node.start();
-    let request = stream::request("/dfs.v1.StorageService/GetChunk", stream::message_body(&request));
+    let request = stream::request(
+        "/dfs.v1.StorageService/GetChunk",
+        stream::message_body(&request),
+    );
     let mut channel = connection.channel.clone();
     let call = async {
-        let mut reader = stream::Reader::<v1::GetChunkHeader>::new(stream::call(&mut channel, request).await?);
+        let mut reader =
+            stream::Reader::<v1::GetChunkHeader>::new(stream::call(&mut channel, request).await?);
         let header = reader.header().await?;
         // Begun only now: bytes that a hung node never sends must not count as traffic, which would extend other
         // timeouts.
         let _under_way = connection.traffic.begin(length.into());
         if header.offset != offset || header.length != length {
-            let message =
-                format!("asked for {length} bytes at {offset}, the node sends {} at {}", header.length, header.offset);
+            let message = format!(
+                "asked for {length} bytes at {offset}, the node sends {} at {}",
+                header.length, header.offset
+            );
             // The copy is not corrupt; the node speaks another protocol.
             return Err(RpcError::new(ErrorCode::Incompatible, message));
         }
-        let (mut pieces, mut received) = (Vec::new(), 0u64);
+        let mut pieces = Vec::new();
+        let mut received = 0u64;
         while let Some(item) = reader.next().await? {
             let Item::Data(piece) = item else {
-                return Err(RpcError::new(ErrorCode::Incompatible, "a second header in a chunk stream"));
+                return Err(RpcError::new(
+                    ErrorCode::Incompatible,
+                    "a second header in a chunk stream",
+                ));
             };
             received += piece.len() as u64;
             if received > u64::from(length) {
-                return Err(RpcError::new(ErrorCode::Incompatible, "more bytes than announced"));
+                return Err(RpcError::new(
+                    ErrorCode::Incompatible,
+                    "more bytes than announced",
+                ));
             }
             pieces.push(piece);
         }
         if received < u64::from(length) {
-            return Err(RpcError::new(ErrorCode::Indeterminate, "the stream ended early"));
+            return Err(RpcError::new(
+                ErrorCode::Indeterminate,
+                "the stream ended early",
+            ));
         }
         Ok(Got { header, pieces })
     };
-    let got = nodes.within(limit(rpc_timeout, length.into()), node, &connection, call).await?;
+    let got = nodes
+        .within(limit(rpc_timeout, length.into()), node, &connection, call)
+        .await?;
     Ok((got, in_flight.done()))
 }

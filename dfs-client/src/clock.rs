@@ -30,7 +30,10 @@ pub struct ClusterClock {
 
 impl Default for ClusterClock {
     fn default() -> Self {
-        Self { ahead_ns: AtomicI64::new(UNKNOWN), last_ns: AtomicI64::new(0) }
+        Self {
+            ahead_ns: AtomicI64::new(UNKNOWN),
+            last_ns: AtomicI64::new(0),
+        }
     }
 }
 
@@ -53,7 +56,10 @@ impl ClusterClock {
     fn after_last(&self, now_ns: i64) -> i64 {
         let later = |last_ns: i64| now_ns.max(last_ns.saturating_add(1));
         let (Ok(last_ns) | Err(last_ns)) =
-            self.last_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_ns| Some(later(last_ns)));
+            self.last_ns
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_ns| {
+                    Some(later(last_ns))
+                });
         later(last_ns)
     }
 
@@ -61,15 +67,22 @@ impl ClusterClock {
     /// [`boot_now_ns`]. Older leaders do not tell their time, but 0.
     pub fn learn(&self, asked_ns: u64, now_ns: i64) {
         if now_ns != 0 {
-            self.learn_at(i64::try_from(asked_ns).unwrap_or(i64::MAX), boot_ns(), now_ns);
+            self.learn_at(
+                i64::try_from(asked_ns).unwrap_or(i64::MAX),
+                boot_ns(),
+                now_ns,
+            );
         }
     }
 
     fn learn_at(&self, asked_ns: i64, answered_ns: i64, now_ns: i64) {
-        let (least, most) = (now_ns.saturating_sub(answered_ns), now_ns.saturating_sub(asked_ns));
+        let least = now_ns.saturating_sub(answered_ns);
+        let most = now_ns.saturating_sub(asked_ns);
         // What is known already may be more exact.
         let corrected = |ahead_ns| (!(least..=most).contains(&ahead_ns)).then_some(least);
-        let _ = self.ahead_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, corrected);
+        let _ = self
+            .ahead_ns
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, corrected);
     }
 }
 
@@ -85,20 +98,32 @@ mod tests {
             clock.ahead_ns.load(Ordering::Relaxed)
         };
         assert_eq!(learn(1000, 1100, 5050), 3950);
-        assert_eq!(learn(2000, 2010, 5995), 3985, "it was more than the first answer could tell");
-        assert_eq!(learn(3000, 3900, 6990), 3985, "a slow answer tells nothing new");
+        assert_eq!(
+            learn(2000, 2010, 5995),
+            3985,
+            "it was more than the first answer could tell"
+        );
+        assert_eq!(
+            learn(3000, 3900, 6990),
+            3985,
+            "a slow answer tells nothing new"
+        );
         assert_eq!(learn(4000, 4010, 7005), 2995, "another leader");
     }
 
     #[test]
     fn it_goes_on_while_the_leaders_clock_is_set_back() {
         let clock = ClusterClock::default();
-        assert_eq!([5, 7, 3, 3, 8, 20].map(|now_ns| clock.after_last(now_ns)), [5, 7, 8, 9, 10, 20]);
+        assert_eq!(
+            [5, 7, 3, 3, 8, 20].map(|now_ns| clock.after_last(now_ns)),
+            [5, 7, 8, 9, 10, 20]
+        );
     }
 
     #[test]
     fn without_an_answer_it_follows_this_machine() {
-        let (clock, before) = (ClusterClock::default(), unix_now_ns());
+        let clock = ClusterClock::default();
+        let before = unix_now_ns();
         clock.learn(boot_now_ns(), 0);
         let now_ns = clock.now_ns();
         assert!((before..=unix_now_ns()).contains(&now_ns));

@@ -29,7 +29,10 @@ use dfs_common::{
 };
 use dfs_proto::{
     status::{RpcError, within},
-    v1::{GetAttrRequest, admin_service_client::AdminServiceClient, metadata_service_client::MetadataServiceClient},
+    v1::{
+        GetAttrRequest, admin_service_client::AdminServiceClient,
+        metadata_service_client::MetadataServiceClient,
+    },
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{sync::Semaphore, time::Instant};
@@ -54,7 +57,10 @@ const PROBE_AFTER: Duration = Duration::from_millis(700);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delays while the client looks for a leader. An election takes about a second, so many short delays find the new
 /// leader soon.
-const SEARCH_BACKOFF: Policy = Policy { initial: Duration::from_millis(20), max: Duration::from_millis(250) };
+const SEARCH_BACKOFF: Policy = Policy {
+    initial: Duration::from_millis(20),
+    max: Duration::from_millis(250),
+};
 /// Redirects that are followed without a delay. With more, two nodes that point at each other would keep a client busy.
 const REDIRECTS_AT_ONCE: u32 = 3;
 /// Largest accepted answer, bytes: the layout of a file with a million chunks fits, and the state of many thousand
@@ -126,7 +132,9 @@ impl Cluster {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let deadline = Instant::now() + self.options.deadline;
-        self.call_until(deadline, what, request, method).await.map_err(|failed| failed.error)
+        self.call_until(deadline, what, request, method)
+            .await
+            .map_err(|failed| failed.error)
     }
 
     pub(crate) async fn call_until<Q, R, F, Fut>(
@@ -144,7 +152,10 @@ impl Cluster {
         let mut retries = Retries::new(&self.options, deadline);
         loop {
             let seen = self.endpoints.current();
-            let error = match self.attempt(&seen, deadline, request.clone(), &method).await {
+            let error = match self
+                .attempt(&seen, deadline, request.clone(), &method)
+                .await
+            {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -171,7 +182,10 @@ impl Cluster {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let channel = self.endpoints.channels.get(&seen.address)?;
-        let timeout = self.options.rpc_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let timeout = self
+            .options
+            .rpc_timeout
+            .min(deadline.saturating_duration_since(Instant::now()));
         let answer = within(timeout, method(channel, request));
         tokio::pin!(answer);
         let proven = self.endpoints.proven_other(seen);
@@ -191,12 +205,18 @@ impl Cluster {
 
     /// Asks the other configured nodes whether one of them leads. At most one such round runs at a time.
     fn probe(self: &Arc<Self>, seen: &Current) {
-        let Ok(permit) = self.probing.clone().try_acquire_owned() else { return };
-        let (cluster, seen) = (self.clone(), seen.clone());
+        let Ok(permit) = self.probing.clone().try_acquire_owned() else {
+            return;
+        };
+        let cluster = self.clone();
+        let seen = seen.clone();
         self.tasks.spawn(async move {
             let _permit = permit;
             let others = cluster.endpoints.others(&seen.address);
-            let mut probes: FuturesUnordered<_> = others.into_iter().map(|address| cluster.leads(address)).collect();
+            let mut probes: FuturesUnordered<_> = others
+                .into_iter()
+                .map(|address| cluster.leads(address))
+                .collect();
             while let Some(leader) = probes.next().await {
                 if let Some(leader) = leader {
                     cluster.endpoints.proven(&seen, &leader);
@@ -209,8 +229,14 @@ impl Cluster {
     /// Returns `address` if that node leads: only a leader with a valid lease answers a read.
     async fn leads(&self, address: Arc<str>) -> Option<Arc<str>> {
         let channel = self.endpoints.channels.get(&address).ok()?;
-        let request = GetAttrRequest { ino: dfs_common::InodeId::ROOT.0, session_id: 0 };
-        let answer = within(PROBE_TIMEOUT, async { metadata(channel).get_attr(request).await }).await;
+        let request = GetAttrRequest {
+            ino: dfs_common::InodeId::ROOT.0,
+            session_id: 0,
+        };
+        let answer = within(PROBE_TIMEOUT, async {
+            metadata(channel).get_attr(request).await
+        })
+        .await;
         answer.is_ok().then_some(address)
     }
 }
@@ -232,7 +258,10 @@ struct Retries {
 
 impl Retries {
     fn new(options: &Options, deadline: Instant) -> Self {
-        let search = Policy { initial: SEARCH_BACKOFF.initial.min(options.retry.initial), max: SEARCH_BACKOFF.max };
+        let search = Policy {
+            initial: SEARCH_BACKOFF.initial.min(options.retry.initial),
+            max: SEARCH_BACKOFF.max,
+        };
         Self {
             deadline,
             attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
@@ -268,8 +297,15 @@ impl Retries {
     fn give_up(self, what: String, error: RpcError, limit: Duration) -> Failed {
         let retryable = error.code.is_retryable();
         let code = match error.code {
-            ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::Indeterminate | ErrorCode::TimedOut => {
-                if self.ambiguous { ErrorCode::TimedOut } else { ErrorCode::Unavailable }
+            ErrorCode::NotLeader
+            | ErrorCode::Unavailable
+            | ErrorCode::Indeterminate
+            | ErrorCode::TimedOut => {
+                if self.ambiguous {
+                    ErrorCode::TimedOut
+                } else {
+                    ErrorCode::Unavailable
+                }
             }
             ErrorCode::NoSpaceYet => ErrorCode::NoSpace,
             code => code,
@@ -279,6 +315,14 @@ impl Retries {
         } else {
             format!("{what}: {}", error.message)
         };
-        Failed { error: Error { code, message, tried: self.tried, is_local: false }, ambiguous: self.ambiguous }
+        Failed {
+            error: Error {
+                code,
+                message,
+                tried: self.tried,
+                is_local: false,
+            },
+            ambiguous: self.ambiguous,
+        }
     }
 }

@@ -17,22 +17,58 @@ pub struct ClientArgs {
           value_parser = parse_address)]
     pub meta: Vec<String>,
     /// Longest time that one operation may take, including retries, before it fails
-    #[arg(long, env = "DFS_DEADLINE", value_name = "TIME", default_value = "30s", global = true)]
+    #[arg(
+        long,
+        env = "DFS_DEADLINE",
+        value_name = "TIME",
+        default_value = "30s",
+        global = true
+    )]
     pub deadline: Span,
     /// Longest time that one call to a server may take before it is retried elsewhere
-    #[arg(long, env = "DFS_RPC_TIMEOUT", value_name = "TIME", default_value = "10s", global = true)]
+    #[arg(
+        long,
+        env = "DFS_RPC_TIMEOUT",
+        value_name = "TIME",
+        default_value = "10s",
+        global = true
+    )]
     pub rpc_timeout: Span,
     /// Longest time to wait for a connection
-    #[arg(long, env = "DFS_CONNECT_TIMEOUT", value_name = "TIME", default_value = "2s", global = true)]
+    #[arg(
+        long,
+        env = "DFS_CONNECT_TIMEOUT",
+        value_name = "TIME",
+        default_value = "2s",
+        global = true
+    )]
     pub connect_timeout: Span,
     /// Maximum attempts of one operation; 0 retries until the deadline
-    #[arg(long, env = "DFS_RETRY_ATTEMPTS", value_name = "COUNT", default_value_t = 0, global = true)]
+    #[arg(
+        long,
+        env = "DFS_RETRY_ATTEMPTS",
+        value_name = "COUNT",
+        default_value_t = 0,
+        global = true
+    )]
     pub retry_attempts: u32,
     /// Upper bound of the first delay between attempts
-    #[arg(long, env = "DFS_RETRY_BACKOFF_MIN", value_name = "TIME", default_value = "100ms", global = true)]
+    #[arg(
+        long,
+        env = "DFS_RETRY_BACKOFF_MIN",
+        value_name = "TIME",
+        default_value = "100ms",
+        global = true
+    )]
     pub retry_backoff_min: Span,
     /// Upper bound of every delay between attempts
-    #[arg(long, env = "DFS_RETRY_BACKOFF_MAX", value_name = "TIME", default_value = "5s", global = true)]
+    #[arg(
+        long,
+        env = "DFS_RETRY_BACKOFF_MAX",
+        value_name = "TIME",
+        default_value = "5s",
+        global = true
+    )]
     pub retry_backoff_max: Span,
     /// Chunks of one file uploaded at a time
     #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 4, global = true,
@@ -51,7 +87,13 @@ pub struct ClientArgs {
           value_parser = parse_memory)]
     pub memory: ByteSize,
     /// Largest read-ahead of one open file
-    #[arg(long, env = "DFS_READ_AHEAD", value_name = "SIZE", default_value = "32M", global = true)]
+    #[arg(
+        long,
+        env = "DFS_READ_AHEAD",
+        value_name = "SIZE",
+        default_value = "32M",
+        global = true
+    )]
     pub read_ahead: ByteSize,
     /// Name of this host as it appears in the addresses of storage nodes; storage nodes on it are preferred
     #[arg(long, env = "DFS_LOCAL_HOST", value_name = "HOST", global = true)]
@@ -90,14 +132,26 @@ fn parse_address(text: &str) -> Result<String, String> {
 }
 
 fn parse_frame_size(text: &str) -> Result<ByteSize, String> {
-    let size: ByteSize = text.parse().map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
-    if (4 << 10..=4 << 20).contains(&size.0) { Ok(size) } else { Err(format!("{size} is not between 4K and 4M")) }
+    let size: ByteSize = text
+        .parse()
+        .map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
+    if (4 << 10..=4 << 20).contains(&size.0) {
+        Ok(size)
+    } else {
+        Err(format!("{size} is not between 4K and 4M"))
+    }
 }
 
 fn parse_memory(text: &str) -> Result<ByteSize, String> {
-    let size: ByteSize = text.parse().map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
+    let size: ByteSize = text
+        .parse()
+        .map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
     // Less than four chunks of the default size leaves no room for a pipeline.
-    if size.0 >= 16 << 20 { Ok(size) } else { Err(format!("{size} is less than 16M")) }
+    if size.0 >= 16 << 20 {
+        Ok(size)
+    } else {
+        Err(format!("{size} is less than 16M"))
+    }
 }
 
 #[cfg(test)]
@@ -115,22 +169,37 @@ mod tests {
     }
 
     fn parse(args: &[&str]) -> Result<Options, clap::Error> {
-        Ok(Program::try_parse_from(std::iter::once("x").chain(args.iter().copied()))?.client.options("test"))
+        Ok(
+            Program::try_parse_from(std::iter::once("x").chain(args.iter().copied()))?
+                .client
+                .options("test"),
+        )
     }
 
     #[test]
     fn defaults_are_those_of_options() {
         let parsed = parse(&["--meta", "a:1,b:2"]).expect("parses");
-        let expected = Options { description: "test".into(), ..Options::new(vec!["a:1".into(), "b:2".into()]) };
+        let expected = Options {
+            description: "test".into(),
+            ..Options::new(vec!["a:1".into(), "b:2".into()])
+        };
         assert_eq!(parsed, expected);
     }
 
     #[test]
     fn bad_values_are_named() {
-        for (flag, value) in [("--meta", "nonsense"), ("--frame-size", "1K"), ("--memory", "1M"), ("--deadline", "5")] {
+        for (flag, value) in [
+            ("--meta", "nonsense"),
+            ("--frame-size", "1K"),
+            ("--memory", "1M"),
+            ("--deadline", "5"),
+        ] {
             let error = parse(&[flag, value]).expect_err("refused").to_string();
             assert!(error.contains(value), "{error}");
         }
-        assert_eq!(parse(&["--deadline", "5s"]).expect("parses").deadline, Duration::from_secs(5));
+        assert_eq!(
+            parse(&["--deadline", "5s"]).expect("parses").deadline,
+            Duration::from_secs(5)
+        );
     }
 }

@@ -61,8 +61,15 @@ struct Division {
 }
 
 fn divide(memory: u64) -> Division {
-    let (idle_buffers, tails, blocks) = (memory / 8, memory / 16, memory / 16);
-    Division { idle_buffers, tails, blocks, budget: memory - idle_buffers - tails - blocks }
+    let idle_buffers = memory / 8;
+    let tails = memory / 16;
+    let blocks = memory / 16;
+    Division {
+        idle_buffers,
+        tails,
+        blocks,
+        budget: memory - idle_buffers - tails - blocks,
+    }
 }
 
 impl Dfs {
@@ -89,7 +96,10 @@ impl Dfs {
     ///
     /// # Errors
     /// The options are invalid.
-    #[expect(clippy::unused_async, reason = "symmetric with connect; it spawns, so it must run on a runtime")]
+    #[expect(
+        clippy::unused_async,
+        reason = "symmetric with connect; it spawns, so it must run on a runtime"
+    )]
     pub async fn connect_admin(options: Options) -> Result<Self, Error> {
         Self::new(options, None)
     }
@@ -99,14 +109,20 @@ impl Dfs {
     ///
     /// # Errors
     /// The options are invalid.
-    #[expect(clippy::unused_async, reason = "it spawns, so it must run on a runtime")]
+    #[expect(
+        clippy::unused_async,
+        reason = "it spawns, so it must run on a runtime"
+    )]
     pub async fn inherit(options: Options, saved: SavedSession) -> Result<Self, Error> {
         Self::new(options, Some(saved))
     }
 
     fn new(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
         let cluster = Cluster::new(options.clone(), saved)?;
-        let nodes = Arc::new(Nodes::new(options.connect_timeout, options.local_host.clone()));
+        let nodes = Arc::new(Nodes::new(
+            options.connect_timeout,
+            options.local_host.clone(),
+        ));
         let division = divide(options.memory_bytes);
         let shared = Arc::new(Shared {
             placements: Arc::new(Placements::new(cluster.clone(), nodes.clone())),
@@ -119,12 +135,17 @@ impl Dfs {
             locations: Locations::new(),
             readers: Mutex::default(),
             writers: Writers::new(),
-            reported: Mutex::new(LruCache::new(std::num::NonZeroUsize::new(1024).expect("not zero"))),
+            reported: Mutex::new(LruCache::new(
+                std::num::NonZeroUsize::new(1024).expect("not zero"),
+            )),
             options,
             cluster,
             nodes,
         });
-        shared.cluster.tasks.spawn(prune(Arc::downgrade(&shared), shared.cluster.stop.clone()));
+        shared
+            .cluster
+            .tasks
+            .spawn(prune(Arc::downgrade(&shared), shared.cluster.stop.clone()));
         Ok(Self { shared })
     }
 
@@ -134,21 +155,36 @@ impl Dfs {
         cluster.close_session().await;
         cluster.stop.cancel();
         cluster.tasks.close();
-        if tokio::time::timeout(CLOSE_TIMEOUT, cluster.tasks.wait()).await.is_err() {
-            tracing::info!(tasks = cluster.tasks.len(), "background tasks are left to the end of the process");
+        if tokio::time::timeout(CLOSE_TIMEOUT, cluster.tasks.wait())
+            .await
+            .is_err()
+        {
+            tracing::info!(
+                tasks = cluster.tasks.len(),
+                "background tasks are left to the end of the process"
+            );
         }
     }
 
     /// Settings of the cluster; the defaults until a session was opened.
     #[must_use]
     pub fn settings(&self) -> Settings {
-        self.shared.cluster.sessions.known().map(|known| known.settings).unwrap_or_default()
+        self.shared
+            .cluster
+            .sessions
+            .known()
+            .map(|known| known.settings)
+            .unwrap_or_default()
     }
 
     /// Id of the cluster; zero until a session was opened.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
-        self.shared.cluster.sessions.known().map_or(ClusterId([0; 16]), |known| known.cluster_id)
+        self.shared
+            .cluster
+            .sessions
+            .known()
+            .map_or(ClusterId([0; 16]), |known| known.cluster_id)
     }
 
     /// The cluster's time.
@@ -213,7 +249,9 @@ async fn prune(shared: Weak<Shared>, stop: tokio_util::sync::CancellationToken) 
             () = tokio::time::sleep(PRUNE_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         shared.readers.lock().retain(|reader| {
             let reader = reader.upgrade();
             reader.inspect(|reader| reader.prune()).is_some()

@@ -32,12 +32,20 @@ pub struct Error {
 impl Error {
     /// An error without attempts.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), tried: Vec::new(), is_local: false }
+        Self {
+            code,
+            message: message.into(),
+            tried: Vec::new(),
+            is_local: false,
+        }
     }
 
     /// An error that concerns a local file.
     pub(crate) fn local(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { is_local: true, ..Self::new(code, message) }
+        Self {
+            is_local: true,
+            ..Self::new(code, message)
+        }
     }
 
     /// The errno that programs on the mount get.
@@ -61,12 +69,19 @@ impl Error {
             Some((code, words)) if code == words => code.to_owned(),
             _ => error,
         };
-        match tried.iter_mut().find(|attempt| attempt.endpoint == endpoint) {
+        match tried
+            .iter_mut()
+            .find(|attempt| attempt.endpoint == endpoint)
+        {
             Some(attempt) => {
                 attempt.error = error;
                 attempt.times = attempt.times.saturating_add(1);
             }
-            None => tried.push(Attempt { endpoint: endpoint.to_owned(), error, times: 1 }),
+            None => tried.push(Attempt {
+                endpoint: endpoint.to_owned(),
+                error,
+                times: 1,
+            }),
         }
     }
 }
@@ -99,7 +114,10 @@ mod tests {
 
     #[test]
     fn every_endpoint_is_listed_once() {
-        let mut error = Error::new(ErrorCode::TimedOut, "lookup of \"x\" in inode 1: no answer within 30s");
+        let mut error = Error::new(
+            ErrorCode::TimedOut,
+            "lookup of \"x\" in inode 1: no answer within 30s",
+        );
         Error::note(&mut error.tried, "a:1", "refused");
         Error::note(&mut error.tried, "b:1", "not the leader");
         Error::note(&mut error.tried, "a:1", "reset");

@@ -21,14 +21,37 @@ impl Dfs {
     ///
     /// # Errors
     /// No answer within the deadline.
-    pub async fn list_files(&self, prefix: &[u8], after: &[u8], limit: u32) -> Result<FilePage, Error> {
+    pub async fn list_files(
+        &self,
+        prefix: &[u8],
+        after: &[u8],
+        limit: u32,
+    ) -> Result<FilePage, Error> {
         let what = || format!("listing files \"{}*\"", prefix.escape_ascii());
-        let (prefix, after) = (prefix.to_vec().into(), after.to_vec().into());
-        let request = v1::ListFilesRequest { prefix, after, limit };
-        let page =
-            self.shared.cluster.call(&what, request, |c, q| async move { metadata(c).list_files(q).await }).await?;
-        let file = |wire: v1::ListedFile| Ok::<_, Error>(ListedFile { path: wire.path.into(), attr: attr(wire.attr)? });
-        Ok(FilePage { files: page.files.into_iter().map(file).collect::<Result<_, _>>()?, end: page.end })
+        let prefix = prefix.to_vec().into();
+        let after = after.to_vec().into();
+        let request = v1::ListFilesRequest {
+            prefix,
+            after,
+            limit,
+        };
+        let page = self
+            .shared
+            .cluster
+            .call(&what, request, |c, q| async move {
+                metadata(c).list_files(q).await
+            })
+            .await?;
+        let file = |wire: v1::ListedFile| {
+            Ok::<_, Error>(ListedFile {
+                path: wire.path.into(),
+                attr: attr(wire.attr)?,
+            })
+        };
+        Ok(FilePage {
+            files: page.files.into_iter().map(file).collect::<Result<_, _>>()?,
+            end: page.end,
+        })
     }
 
     /// Layout of the published version of a file, with the addresses of the nodes in it.
@@ -37,7 +60,9 @@ impl Dfs {
     /// `NotFound`, also if the file was never published; `IsDirectory`; no answer within the deadline.
     pub async fn layout(&self, ino: InodeId) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
         let by = v1::get_file_request::By::Ino(ino.0);
-        let (known, layout, nodes) = self.get_file(by, &|| format!("layout of inode {ino}")).await?;
+        let (known, layout, nodes) = self
+            .get_file(by, &|| format!("layout of inode {ino}"))
+            .await?;
         Ok((attr(known)?, layout, nodes))
     }
 
@@ -47,10 +72,16 @@ impl Dfs {
         what: &(dyn Fn() -> String + Sync),
     ) -> Result<(Option<v1::Attr>, Layout, Vec<NodeAddress>), Error> {
         let request = v1::GetFileRequest { by: Some(by) };
-        let answer =
-            self.shared.cluster.call(what, request, |c, q| async move { metadata(c).get_file(q).await }).await?;
-        let layout =
-            answer.layout.ok_or_else(|| Error::new(ErrorCode::NotFound, format!("{}: not published", what())))?;
+        let answer = self
+            .shared
+            .cluster
+            .call(what, request, |c, q| async move {
+                metadata(c).get_file(q).await
+            })
+            .await?;
+        let layout = answer
+            .layout
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, format!("{}: not published", what())))?;
         let (layout, nodes) = convert::layout(layout)?;
         self.shared.nodes.learn(nodes.clone());
         self.shared.locations.correct(&layout);
@@ -79,9 +110,19 @@ impl Dfs {
         // Pinned before the call, so that the version cannot be deleted in between.
         let _pin = self.pin(file_id);
         let by = v1::get_file_request::By::FileId(convert::id_bytes(file_id.as_bytes()));
-        let (known, layout, _) = self.get_file(by, &|| format!("layout of version {file_id}")).await?;
+        let (known, layout, _) = self
+            .get_file(by, &|| format!("layout of version {file_id}"))
+            .await?;
         let layout = Arc::new(layout);
-        let attr = known.map_or_else(|| Ok(Attr { size: layout.size(), ..last }), |wire| attr(Some(wire)))?;
+        let attr = known.map_or_else(
+            || {
+                Ok(Attr {
+                    size: layout.size(),
+                    ..last
+                })
+            },
+            |wire| attr(Some(wire)),
+        )?;
         Ok(self.reader(attr, layout))
     }
 
@@ -103,16 +144,32 @@ impl Dfs {
     /// since.
     pub async fn open_new_writer(&self, created: &Created) -> Result<Writer, Error> {
         let Some(file_id) = created.file_id else {
-            let message = format!("inode {} existed: it has no new pending version", created.attr.ino);
+            let message = format!(
+                "inode {} existed: it has no new pending version",
+                created.attr.ino
+            );
             return Err(Error::new(ErrorCode::InvalidArgument, message));
         };
         let session = self.shared.cluster.session().await?;
         if session.id != created.session {
-            let message = format!("inode {}: the session in which it was created has ended", created.attr.ino);
+            let message = format!(
+                "inode {}: the session in which it was created has ended",
+                created.attr.ino
+            );
             return Err(Error::new(ErrorCode::SessionExpired, message));
         }
-        let start = Start { session, file_id, attr: created.attr.clone(), base: None, published: false };
-        Ok(Writer::new(self.shared.clone(), self.settings().chunk_size, start))
+        let start = Start {
+            session,
+            file_id,
+            attr: created.attr.clone(),
+            base: None,
+            published: false,
+        };
+        Ok(Writer::new(
+            self.shared.clone(),
+            self.settings().chunk_size,
+            start,
+        ))
     }
 
     /// Opens a new version of an existing file for writing. It starts with the published content, or empty with
@@ -124,21 +181,38 @@ impl Dfs {
         let what = format!("opening inode {ino} for writing");
         let op = |draw| Op::OpenWrite(v1::OpenWrite { ino: ino.0, draw });
         let (answer, opened) = self.shared.cluster.open_pending(None, what, op).await?;
-        self.start_writer(opened, attr(answer.attr)?, truncate).await
+        self.start_writer(opened, attr(answer.attr)?, truncate)
+            .await
     }
 
-    async fn start_writer(&self, opened: Opened, mut attr: Attr, truncate: bool) -> Result<Writer, Error> {
+    async fn start_writer(
+        &self,
+        opened: Opened,
+        mut attr: Attr,
+        truncate: bool,
+    ) -> Result<Writer, Error> {
         let mut base = None;
         if !truncate && attr.size > 0 {
             let (current, layout, _) = self.layout(attr.ino).await?;
             let pin = self.shared.cluster.sessions.pin(layout.file_id());
-            (attr, base) = (current, Some((layout, pin)));
+            attr = current;
+            base = Some((layout, pin));
         }
         let (session, file_id) = opened.claim_one()?;
         // A file that was never published is deleted with its last pending version, so an empty one must be published
         // too.
         let published = !truncate && attr.file_id.is_some();
-        let start = Start { session, file_id, attr, base, published };
-        Ok(Writer::new(self.shared.clone(), self.settings().chunk_size, start))
+        let start = Start {
+            session,
+            file_id,
+            attr,
+            base,
+            published,
+        };
+        Ok(Writer::new(
+            self.shared.clone(),
+            self.settings().chunk_size,
+            start,
+        ))
     }
 }

@@ -82,7 +82,8 @@ struct Heard {
 
 impl Heard {
     fn is_given_up(&self, now: Instant) -> bool {
-        self.given_up.is_some_and(|since| now.saturating_duration_since(since) < RENEW_AFTER)
+        self.given_up
+            .is_some_and(|since| now.saturating_duration_since(since) < RENEW_AFTER)
     }
 
     fn answered(&mut self, now: Instant) {
@@ -118,15 +119,27 @@ impl Asked {
 
     fn note_verified(&self, answer: &v1::StatChunksResponse) {
         // Older nodes do not send these times.
-        let times = answer.verified_ns.iter().copied().chain(std::iter::repeat(0));
-        let oldest = answer.present.iter().zip(times).filter(|(present, _)| **present).map(|(_, ns)| ns).min();
+        let times = answer
+            .verified_ns
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(0));
+        let oldest = answer
+            .present
+            .iter()
+            .zip(times)
+            .filter(|(present, _)| **present)
+            .map(|(_, ns)| ns)
+            .min();
         let mut heard = self.heard();
         heard.verified_ns = heard.verified_ns.into_iter().chain(oldest).min();
     }
 
     /// Notes a failure. Waits for the next attempt, unless the node is given up.
     async fn failed(&self, error: &RpcError) {
-        let again = self.heard().failed(error, self.state == NodeState::Dead, Instant::now());
+        let again = self
+            .heard()
+            .failed(error, self.state == NodeState::Dead, Instant::now());
         if again {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -146,17 +159,31 @@ struct List {
 
 impl List {
     /// The nodes in `status`. What was heard of those in `before` is kept.
-    fn new(dfs: &Dfs, status: &v1::ClusterStatusResponse, before: Option<&Self>) -> Result<Self, Error> {
-        let wanted = status.detector.map_or(1, |settings| settings.replication as usize);
-        let mut list = Self { nodes: Vec::new(), gone: Vec::new(), wanted, since: Instant::now() };
+    fn new(
+        dfs: &Dfs,
+        status: &v1::ClusterStatusResponse,
+        before: Option<&Self>,
+    ) -> Result<Self, Error> {
+        let wanted = status
+            .detector
+            .map_or(1, |settings| settings.replication as usize);
+        let mut list = Self {
+            nodes: Vec::new(),
+            gone: Vec::new(),
+            wanted,
+            since: Instant::now(),
+        };
         // A node that got an empty disk returns as a new node with the same address, and nobody can answer for the old
         // one.
         let is_followed = |node: &v1::NodeStatus| {
-            let other = |other: &&v1::NodeStatus| other.address == node.address && other.node_id > node.node_id;
+            let other = |other: &&v1::NodeStatus| {
+                other.address == node.address && other.node_id > node.node_id
+            };
             status.nodes.iter().any(|found| other(&found))
         };
         for node in &status.nodes {
-            let (id, state) = (NodeId(node.node_id), convert::state(node.state)?);
+            let id = NodeId(node.node_id);
+            let state = convert::state(node.state)?;
             if state == NodeState::Decommissioned {
                 continue;
             }
@@ -165,10 +192,21 @@ impl List {
                 continue;
             }
             let channel = transport::connect(&node.address, dfs.options().connect_timeout)
-                .map_err(|error| Error::new(ErrorCode::InvalidArgument, format!("node {}: {error}", node.name)))?;
+                .map_err(|error| {
+                    Error::new(
+                        ErrorCode::InvalidArgument,
+                        format!("node {}: {error}", node.name),
+                    )
+                })?;
             let known = before.and_then(|before| before.nodes.iter().find(|asked| asked.id == id));
             let heard = known.map(|asked| asked.heard.clone()).unwrap_or_default();
-            list.nodes.push(Asked { id, name: node.name.clone(), state, channel, heard });
+            list.nodes.push(Asked {
+                id,
+                name: node.name.clone(),
+                state,
+                channel,
+                heard,
+            });
         }
         Ok(list)
     }
@@ -286,7 +324,13 @@ impl Fsck {
         let status = dfs.cluster_status().await?;
         let list = Mutex::new(Arc::new(List::new(dfs, &status, None)?));
         let is_degraded = AtomicBool::new(false);
-        Ok(Self { dfs: dfs.clone(), cluster_id: status.cluster_id, verify, list, is_degraded })
+        Ok(Self {
+            dfs: dfs.clone(),
+            cluster_id: status.cluster_id,
+            verify,
+            list,
+            is_degraded,
+        })
     }
 
     fn list(&self) -> Arc<List> {
@@ -325,14 +369,22 @@ impl Fsck {
     #[must_use]
     pub fn not_asked(&self) -> Vec<(String, NodeState, String)> {
         let error = |node: &Asked| node.heard().error.clone();
-        self.list().nodes.iter().filter_map(|node| Some((node.name.clone(), node.state, error(node)?))).collect()
+        self.list()
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.name.clone(), node.state, error(node)?)))
+            .collect()
     }
 
     /// Duration of the last successful query about chunks, for each node.
     #[must_use]
     pub fn answer_times(&self) -> Vec<(NodeId, Duration)> {
         let time = |node: &Asked| node.heard().answer;
-        self.list().nodes.iter().filter_map(|node| Some((node.id, time(node)?))).collect()
+        self.list()
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.id, time(node)?)))
+            .collect()
     }
 
     /// Measures how long each node takes to send, or to fail to send, one random block of the file: this is what a
@@ -345,10 +397,16 @@ impl Fsck {
         let (cluster_id, _) = shared.known().await?;
         let Layout::Replicated { chunks, .. } = layout;
         let list = self.list();
-        let answering = list.nodes.iter().filter(|asked| asked.state != NodeState::Dead && !asked.is_given_up());
+        let answering = list
+            .nodes
+            .iter()
+            .filter(|asked| asked.state != NodeState::Dead && !asked.is_given_up());
         let times = answering.map(async |asked| {
             let node = shared.nodes.get(asked.id)?;
-            let held: Vec<_> = chunks.iter().filter(|chunk| chunk.replicas.contains(&asked.id)).collect();
+            let held: Vec<_> = chunks
+                .iter()
+                .filter(|chunk| chunk.replicas.contains(&asked.id))
+                .collect();
             let mut took = Duration::ZERO;
             // Two rounds, because the first one may include the time to connect.
             for _ in 0..2 {
@@ -359,7 +417,8 @@ impl Fsck {
                 let range = (offset, (chunk.length - offset).min(BLOCK_BYTES as u32));
                 let timeout = self.dfs.options().rpc_timeout;
                 let begun = Instant::now();
-                let got = chunk::get(&shared.nodes, &node, cluster_id, chunk.id, range, timeout).await;
+                let got =
+                    chunk::get(&shared.nodes, &node, cluster_id, chunk.id, range, timeout).await;
                 took = begun.elapsed();
                 if let Err(error) = got {
                     // Problems of a copy are found by the check itself, not here.
@@ -369,7 +428,11 @@ impl Fsck {
             }
             Some((asked.id, took))
         });
-        Ok(futures::future::join_all(times).await.into_iter().flatten().collect())
+        Ok(futures::future::join_all(times)
+            .await
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// Since when each node knows that all of the checked copies are good, in nanoseconds since the Unix epoch by the
@@ -377,7 +440,11 @@ impl Fsck {
     #[must_use]
     pub fn verified(&self) -> Vec<(NodeId, i64)> {
         let since = |node: &Asked| node.heard().verified_ns;
-        self.list().nodes.iter().filter_map(|node| Some((node.id, since(node)?))).collect()
+        self.list()
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.id, since(node)?)))
+            .collect()
     }
 
     /// Checks files and returns those with problems. Missing and corrupt copies are reported to the metadata. Files
@@ -386,24 +453,43 @@ impl Fsck {
     /// # Errors
     /// The metadata does not answer within the deadline. If a storage node does not answer, that is a finding and not
     /// an error.
-    pub async fn check(&self, files: &[Subject], mut progress: impl FnMut(Looked)) -> Result<Vec<FileFindings>, Error> {
+    pub async fn check(
+        &self,
+        files: &[Subject],
+        mut progress: impl FnMut(Looked),
+    ) -> Result<Vec<FileFindings>, Error> {
         let mut found: BTreeMap<usize, Vec<Finding>> = BTreeMap::new();
         let mut window: Vec<Slot> = Vec::new();
         let mut layouts = stream::iter(files.iter().enumerate())
             .map(async |(file, subject)| (file, self.layout(subject.ino).await))
             .buffered(LAYOUTS_PARALLEL);
         while let Some((file, layout)) = layouts.next().await {
-            let Some(Layout::Replicated { chunks, .. }) = layout? else { continue };
-            progress(Looked { files: 1, ..Looked::default() });
+            let Some(Layout::Replicated { chunks, .. }) = layout? else {
+                continue;
+            };
+            progress(Looked {
+                files: 1,
+                ..Looked::default()
+            });
             for (index, chunk) in (0..).zip(chunks).filter(|(_, chunk)| !chunk.is_hole()) {
                 window.push(Slot { file, index, chunk });
                 if window.len() == WINDOW_CHUNKS {
-                    self.check_window(files, std::mem::take(&mut window), &mut found, &mut progress).await?;
+                    self.check_window(
+                        files,
+                        std::mem::take(&mut window),
+                        &mut found,
+                        &mut progress,
+                    )
+                    .await?;
                 }
             }
         }
-        self.check_window(files, window, &mut found, &mut progress).await?;
-        let named = |(file, findings): (usize, Vec<Finding>)| FileFindings { path: files[file].path.clone(), findings };
+        self.check_window(files, window, &mut found, &mut progress)
+            .await?;
+        let named = |(file, findings): (usize, Vec<Finding>)| FileFindings {
+            path: files[file].path.clone(),
+            findings,
+        };
         Ok(found.into_iter().map(named).collect())
     }
 
@@ -433,41 +519,65 @@ impl Fsck {
         }
         let answers = self.ask(&list, &window).await;
         let first = window.iter().map(|slot| (slot, self.judge(slot, &answers)));
-        let (suspicious, calm): (Vec<_>, Vec<_>) =
-            first.partition(|(slot, finding)| finding.is_fault() || self.may_be_arriving(slot, finding));
-        if suspicious.iter().any(|(slot, finding)| self.may_be_arriving(slot, finding)) {
+        let (suspicious, calm): (Vec<_>, Vec<_>) = first
+            .partition(|(slot, finding)| finding.is_fault() || self.may_be_arriving(slot, finding));
+        if suspicious
+            .iter()
+            .any(|(slot, finding)| self.may_be_arriving(slot, finding))
+        {
             tokio::time::sleep(ARRIVAL).await;
         }
         let slots: Vec<&Slot> = suspicious.iter().map(|(slot, _)| *slot).collect();
         let again = self.refresh(files, &slots).await?;
-        let second = if again.is_empty() { Answers::default() } else { self.ask(&*self.renew().await?, &again).await };
-        let mut findings: Vec<(usize, Finding)> =
-            calm.into_iter().map(|(slot, finding)| (slot.file, finding)).collect();
+        let second = if again.is_empty() {
+            Answers::default()
+        } else {
+            self.ask(&*self.renew().await?, &again).await
+        };
+        let mut findings: Vec<(usize, Finding)> = calm
+            .into_iter()
+            .map(|(slot, finding)| (slot.file, finding))
+            .collect();
         for slot in &again {
             let finding = self.judge(slot, &second);
             let still_lacks_one = self.may_be_arriving(slot, &finding);
-            self.is_degraded.fetch_or(still_lacks_one, Ordering::Relaxed);
+            self.is_degraded
+                .fetch_or(still_lacks_one, Ordering::Relaxed);
             findings.push((slot.file, finding));
         }
-        self.report(findings.iter().map(|(_, finding)| finding)).await?;
+        self.report(findings.iter().map(|(_, finding)| finding))
+            .await?;
         // A copy that was found corrupt is reported even if its node has dropped or replaced it in the meantime.
-        let mut bad: HashMap<(usize, u64), Vec<NodeId>> =
-            suspicious.into_iter().map(|(slot, finding)| ((slot.file, slot.index), finding.corrupt)).collect();
+        let mut bad: HashMap<(usize, u64), Vec<NodeId>> = suspicious
+            .into_iter()
+            .map(|(slot, finding)| ((slot.file, slot.index), finding.corrupt))
+            .collect();
         for (file, finding) in &mut findings {
             let earlier = bad.remove(&(*file, finding.index)).unwrap_or_default();
-            let dropped: Vec<_> = earlier.into_iter().filter(|node| !finding.corrupt.contains(node)).collect();
+            let dropped: Vec<_> = earlier
+                .into_iter()
+                .filter(|node| !finding.corrupt.contains(node))
+                .collect();
             finding.corrupt.extend(dropped);
-            finding.missing.retain(|node| !finding.corrupt.contains(node));
+            finding
+                .missing
+                .retain(|node| !finding.corrupt.contains(node));
         }
         findings.retain(|(_, finding)| !finding.is_fine());
         findings.sort_by_key(|(file, finding)| (*file, finding.index));
         progress(Looked {
             files: 0,
             chunks: window.len() as u64,
-            copies: answers.present.values().map(|nodes| nodes.len() as u64).sum(),
+            copies: answers
+                .present
+                .values()
+                .map(|nodes| nodes.len() as u64)
+                .sum(),
             bytes: window.iter().map(|slot| u64::from(slot.chunk.length)).sum(),
         });
-        findings.into_iter().for_each(|(file, finding)| found.entry(file).or_default().push(finding));
+        findings
+            .into_iter()
+            .for_each(|(file, finding)| found.entry(file).or_default().push(finding));
         Ok(())
     }
 
@@ -475,12 +585,22 @@ impl Fsck {
     async fn refresh(&self, files: &[Subject], slots: &[&Slot]) -> Result<Vec<Slot>, Error> {
         let mut fresh = Vec::new();
         for of_file in slots.chunk_by(|a, b| a.file == b.file) {
-            let Some(file) = of_file.first().map(|slot| slot.file) else { continue };
-            let Some(Layout::Replicated { chunks, .. }) = self.layout(files[file].ino).await? else { continue };
+            let Some(file) = of_file.first().map(|slot| slot.file) else {
+                continue;
+            };
+            let Some(Layout::Replicated { chunks, .. }) = self.layout(files[file].ino).await?
+            else {
+                continue;
+            };
             for slot in of_file {
-                let now = usize::try_from(slot.index).ok().and_then(|index| chunks.get(index));
+                let now = usize::try_from(slot.index)
+                    .ok()
+                    .and_then(|index| chunks.get(index));
                 if let Some(chunk) = now.filter(|chunk| chunk.id == slot.chunk.id) {
-                    fresh.push(Slot { chunk: chunk.clone(), ..(*slot).clone() });
+                    fresh.push(Slot {
+                        chunk: chunk.clone(),
+                        ..(*slot).clone()
+                    });
                 }
             }
         }
@@ -488,13 +608,21 @@ impl Fsck {
     }
 
     async fn ask(&self, list: &List, window: &[Slot]) -> Answers {
-        let chunks: BTreeMap<ChunkId, [u8; 32]> =
-            window.iter().map(|slot| (slot.chunk.id, slot.chunk.sha256)).collect();
-        let said = futures::future::join_all(list.nodes.iter().map(|node| self.ask_node(node, &chunks))).await;
+        let chunks: BTreeMap<ChunkId, [u8; 32]> = window
+            .iter()
+            .map(|slot| (slot.chunk.id, slot.chunk.sha256))
+            .collect();
+        let said =
+            futures::future::join_all(list.nodes.iter().map(|node| self.ask_node(node, &chunks)))
+                .await;
         // Copies on these nodes count neither as present nor as missing: they stay recorded until the node is removed,
         // but were replaced long ago.
         let gone: BTreeSet<NodeId> = list.gone.iter().copied().collect();
-        let mut answers = Answers { silent: gone.clone(), gone, ..Answers::default() };
+        let mut answers = Answers {
+            silent: gone.clone(),
+            gone,
+            ..Answers::default()
+        };
         for (node, said) in list.nodes.iter().zip(said) {
             let Some(said) = said else {
                 answers.silent.insert(node.id);
@@ -504,7 +632,11 @@ impl Fsck {
                 continue;
             };
             for (chunk, good) in said {
-                let list = if good { &mut answers.present } else { &mut answers.corrupt };
+                let list = if good {
+                    &mut answers.present
+                } else {
+                    &mut answers.corrupt
+                };
                 list.entry(chunk).or_default().push(node.id);
             }
         }
@@ -512,12 +644,21 @@ impl Fsck {
     }
 
     /// The chunks that a node has, and whether each is good; `None` if the node does not answer.
-    async fn ask_node(&self, node: &Asked, chunks: &BTreeMap<ChunkId, [u8; 32]>) -> Option<Vec<(ChunkId, bool)>> {
+    async fn ask_node(
+        &self,
+        node: &Asked,
+        chunks: &BTreeMap<ChunkId, [u8; 32]>,
+    ) -> Option<Vec<(ChunkId, bool)>> {
         let mut has = Vec::new();
         let ids: Vec<ChunkId> = chunks.keys().copied().collect();
         for part in ids.chunks(STAT_MAX) {
             let present = self.stat(node, part).await?;
-            has.extend(part.iter().zip(present).filter(|(_, present)| *present).map(|(id, _)| *id));
+            has.extend(
+                part.iter()
+                    .zip(present)
+                    .filter(|(_, present)| *present)
+                    .map(|(id, _)| *id),
+            );
         }
         if !self.verify {
             return Some(has.into_iter().map(|id| (id, true)).collect());
@@ -540,7 +681,10 @@ impl Fsck {
 
     async fn stat(&self, node: &Asked, ids: &[ChunkId]) -> Option<Vec<bool>> {
         while !node.is_given_up() {
-            let chunk_ids = ids.iter().map(|id| convert::id_bytes(id.as_bytes())).collect();
+            let chunk_ids = ids
+                .iter()
+                .map(|id| convert::id_bytes(id.as_bytes()))
+                .collect();
             let mut client = StorageServiceClient::new(node.channel.clone());
             let started = Instant::now();
             let call = client.stat_chunks(v1::StatChunksRequest { chunk_ids });
@@ -551,7 +695,13 @@ impl Fsck {
                     node.note_verified(&answer);
                     return Some(answer.present);
                 }
-                Ok(_) => node.failed(&RpcError::new(ErrorCode::Internal, "its answer has another length")).await,
+                Ok(_) => {
+                    node.failed(&RpcError::new(
+                        ErrorCode::Internal,
+                        "its answer has another length",
+                    ))
+                    .await
+                }
                 Err(error) => node.failed(&error).await,
             }
         }
@@ -569,7 +719,11 @@ impl Fsck {
             match within(self.dfs.options().rpc_timeout, client.verify_chunk(request)).await {
                 Ok(answer) => {
                     node.heard().answered(Instant::now());
-                    return Some(if answer.sha256[..] == sha256 { Verdict::Good } else { Verdict::Corrupt });
+                    return Some(if answer.sha256[..] == sha256 {
+                        Verdict::Good
+                    } else {
+                        Verdict::Corrupt
+                    });
                 }
                 Err(error) if error.code == ErrorCode::Corrupt => return Some(Verdict::Corrupt),
                 Err(error) if error.code == ErrorCode::ChunkMissing => return Some(Verdict::Gone),
@@ -595,8 +749,14 @@ impl Fsck {
     /// Reports missing and corrupt copies to the metadata, which starts their repair.
     async fn report(&self, findings: impl Iterator<Item = &Finding>) -> Result<(), Error> {
         for finding in findings {
-            let missing = finding.missing.iter().map(|node| (*node, true, "fsck: the node does not have it"));
-            let corrupt = finding.corrupt.iter().map(|node| (*node, false, "fsck: the copy is bad"));
+            let missing = finding
+                .missing
+                .iter()
+                .map(|node| (*node, true, "fsck: the node does not have it"));
+            let corrupt = finding
+                .corrupt
+                .iter()
+                .map(|node| (*node, false, "fsck: the copy is bad"));
             for (node, missing, reason) in missing.chain(corrupt) {
                 let request = v1::ReportCorruptionRequest {
                     chunk_id: convert::id_bytes(finding.chunk.as_bytes()),
@@ -616,24 +776,51 @@ impl Fsck {
 /// Evaluates the answers about one chunk.
 fn judge(slot: &Slot, answers: &Answers, wanted: usize, verified: bool) -> Finding {
     let chunk = &slot.chunk;
-    let nodes = |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
-    let (present, corrupt) = (nodes(&answers.present), nodes(&answers.corrupt));
-    let (silent, answered): (Vec<NodeId>, Vec<NodeId>) =
-        chunk.replicas.iter().partition(|node| answers.silent.contains(node));
-    let missing: Vec<NodeId> =
-        answered.into_iter().filter(|node| !present.contains(node) && !corrupt.contains(node)).collect();
-    let (recorded, unrecorded): (Vec<NodeId>, Vec<NodeId>) =
-        present.iter().copied().partition(|node| chunk.replicas.contains(node));
+    let nodes =
+        |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
+    let present = nodes(&answers.present);
+    let corrupt = nodes(&answers.corrupt);
+    let (silent, answered): (Vec<NodeId>, Vec<NodeId>) = chunk
+        .replicas
+        .iter()
+        .partition(|node| answers.silent.contains(node));
+    let missing: Vec<NodeId> = answered
+        .into_iter()
+        .filter(|node| !present.contains(node) && !corrupt.contains(node))
+        .collect();
+    let (recorded, unrecorded): (Vec<NodeId>, Vec<NodeId>) = present
+        .iter()
+        .copied()
+        .partition(|node| chunk.replicas.contains(node));
     let good = if verified { present } else { recorded };
     let health = match good.len() {
-        0 if unrecorded.is_empty() && silent.iter().all(|node| answers.gone.contains(node)) => ChunkHealth::Lost,
+        0 if unrecorded.is_empty() && silent.iter().all(|node| answers.gone.contains(node)) => {
+            ChunkHealth::Lost
+        }
         0 => ChunkHealth::Unknown,
         n if n >= wanted => ChunkHealth::Full,
-        n if n + silent.iter().filter(|node| answers.away.contains(node)).count() >= wanted => ChunkHealth::Unsure,
+        n if n + silent
+            .iter()
+            .filter(|node| answers.away.contains(node))
+            .count()
+            >= wanted =>
+        {
+            ChunkHealth::Unsure
+        }
         _ => ChunkHealth::UnderReplicated,
     };
-    let (index, chunk) = (slot.index, chunk.id);
-    Finding { index, chunk, health, good, missing, corrupt, not_asked: silent, unrecorded }
+    let index = slot.index;
+    let chunk = chunk.id;
+    Finding {
+        index,
+        chunk,
+        health,
+        good,
+        missing,
+        corrupt,
+        not_asked: silent,
+        unrecorded,
+    }
 }
 
 impl Finding {
@@ -661,12 +848,24 @@ mod tests {
 
     fn slot(replicas: &[u32]) -> Slot {
         let replicas = replicas.iter().copied().map(NodeId).collect();
-        Slot { file: 0, index: 0, chunk: ChunkRef { id: ChunkId([1; 32]), length: 1, sha256: [0; 32], replicas } }
+        Slot {
+            file: 0,
+            index: 0,
+            chunk: ChunkRef {
+                id: ChunkId([1; 32]),
+                length: 1,
+                sha256: [0; 32],
+                replicas,
+            },
+        }
     }
 
     fn present(nodes: &[u32]) -> Answers {
         let nodes = nodes.iter().copied().map(NodeId).collect();
-        Answers { present: HashMap::from([(ChunkId([1; 32]), nodes)]), ..Answers::default() }
+        Answers {
+            present: HashMap::from([(ChunkId([1; 32]), nodes)]),
+            ..Answers::default()
+        }
     }
 
     #[test]
@@ -679,16 +878,24 @@ mod tests {
             (&[], true, ChunkHealth::Full, 3),
         ] {
             let finding = judge(&slot(recorded), &present(&[1, 2, 3]), 3, verified);
-            assert_eq!((finding.health, finding.good.len()), (health, good), "{recorded:?} {verified}");
+            assert_eq!(
+                (finding.health, finding.good.len()),
+                (health, good),
+                "{recorded:?} {verified}"
+            );
             assert_eq!(finding.unrecorded.len(), 3 - recorded.len());
             assert_eq!(finding.is_fine(), recorded.len() == 3);
         }
-        assert_eq!(judge(&slot(&[1]), &present(&[]), 3, false).health, ChunkHealth::Lost);
+        assert_eq!(
+            judge(&slot(&[1]), &present(&[]), 3, false).health,
+            ChunkHealth::Lost
+        );
     }
 
     #[test]
     fn a_node_that_was_restarted_is_asked_again_after_a_while() {
-        let (mut heard, error) = (Heard::default(), RpcError::new(ErrorCode::Unavailable, "connection refused"));
+        let mut heard = Heard::default();
+        let error = RpcError::new(ErrorCode::Unavailable, "connection refused");
         let mut now = Instant::now();
         assert!(heard.failed(&error, false, now));
         heard.answered(now);
@@ -701,7 +908,10 @@ mod tests {
         now += RENEW_AFTER;
         assert!(!heard.is_given_up(now));
         heard.answered(now);
-        assert!(heard.failed(&error, false, now), "it may be restarting again");
+        assert!(
+            heard.failed(&error, false, now),
+            "it may be restarting again"
+        );
         heard.answered(now);
         assert!(heard.error.is_some(), "some questions were skipped");
     }
@@ -711,19 +921,48 @@ mod tests {
         let gone = |gone: &[u32]| {
             let silent = BTreeSet::from([NodeId(1), NodeId(2)]);
             let gone = gone.iter().copied().map(NodeId).collect();
-            judge(&slot(&[1, 2]), &Answers { silent, gone, ..Answers::default() }, 2, false).health
+            judge(
+                &slot(&[1, 2]),
+                &Answers {
+                    silent,
+                    gone,
+                    ..Answers::default()
+                },
+                2,
+                false,
+            )
+            .health
         };
-        assert_eq!((gone(&[1, 2]), gone(&[1])), (ChunkHealth::Lost, ChunkHealth::Unknown));
+        assert_eq!(
+            (gone(&[1, 2]), gone(&[1])),
+            (ChunkHealth::Lost, ChunkHealth::Unknown)
+        );
     }
 
     #[test]
     fn what_a_silent_node_has_counts_until_it_is_dead() {
         let silent = |is_dead: bool| {
             let silent = BTreeSet::from([NodeId(3)]);
-            let away = if is_dead { BTreeSet::new() } else { silent.clone() };
-            judge(&slot(&[1, 2, 3]), &Answers { silent, away, ..present(&[1, 2]) }, 3, false)
+            let away = if is_dead {
+                BTreeSet::new()
+            } else {
+                silent.clone()
+            };
+            judge(
+                &slot(&[1, 2, 3]),
+                &Answers {
+                    silent,
+                    away,
+                    ..present(&[1, 2])
+                },
+                3,
+                false,
+            )
         };
-        assert_eq!((silent(false).health, silent(true).health), (ChunkHealth::Unsure, ChunkHealth::UnderReplicated));
+        assert_eq!(
+            (silent(false).health, silent(true).health),
+            (ChunkHealth::Unsure, ChunkHealth::UnderReplicated)
+        );
         assert!(!silent(false).is_fault() && !silent(false).is_fine());
     }
 }

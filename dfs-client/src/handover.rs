@@ -78,12 +78,19 @@ impl SavedSession {
                 SESSION_KIND => {
                     saved.predecessors = number(&record, 8);
                     let client_id = Uuid::from_slice(&record[16..32]).expect("16 bytes");
-                    saved.previous = Some(PreviousSession { client_id, id: SessionId(number(&record, 32)) });
+                    saved.previous = Some(PreviousSession {
+                        client_id,
+                        id: SessionId(number(&record, 32)),
+                    });
                     saved.session_entry = Some(entry);
                 }
                 LOCK_KIND => {
                     let (ino, lock, is_leaving) = decode_lock(&record);
-                    let locks = if is_leaving { &mut saved.locks.leaving } else { &mut saved.locks.held };
+                    let locks = if is_leaving {
+                        &mut saved.locks.leaving
+                    } else {
+                        &mut saved.locks.held
+                    };
                     locks.push((ino, lock));
                     saved.lock_entries.push((ino, entry));
                 }
@@ -107,7 +114,11 @@ impl SavedSession {
     /// The locks that the previous process held: inode, class, and number of the owner.
     #[must_use]
     pub fn locks(&self) -> Vec<(InodeId, Class, u64)> {
-        self.locks.held.iter().map(|(ino, lock)| (*ino, lock.class, lock.owner.number)).collect()
+        self.locks
+            .held
+            .iter()
+            .map(|(ino, lock)| (*ino, lock.class, lock.owner.number))
+            .collect()
     }
 }
 
@@ -121,12 +132,17 @@ fn put(record: &mut Record, at: usize, value: u64) {
 
 fn encode_lock(ino: InodeId, lock: &Lock, is_leaving: bool) -> Record {
     let mut record = [0; RECORD_BYTES];
-    let (class, kind) = (u8::from(lock.class == Class::Record), u8::from(lock.kind == Kind::Exclusive));
+    let class = u8::from(lock.class == Class::Record);
+    let kind = u8::from(lock.kind == Kind::Exclusive);
     record[..4].copy_from_slice(&[LOCK_KIND, class, kind, u8::from(is_leaving)]);
     record[4..8].copy_from_slice(&lock.pid.to_le_bytes());
-    for (at, value) in
-        [(8, ino.0), (16, lock.owner.session.0), (24, lock.owner.number), (32, lock.start), (40, lock.end)]
-    {
+    for (at, value) in [
+        (8, ino.0),
+        (16, lock.owner.session.0),
+        (24, lock.owner.number),
+        (32, lock.start),
+        (40, lock.end),
+    ] {
         put(&mut record, at, value);
     }
     record
@@ -134,9 +150,20 @@ fn encode_lock(ino: InodeId, lock: &Lock, is_leaving: bool) -> Record {
 
 fn decode_lock(record: &Record) -> (InodeId, Lock, bool) {
     let lock = Lock {
-        class: if record[1] == 1 { Class::Record } else { Class::Whole },
-        kind: if record[2] == 1 { Kind::Exclusive } else { Kind::Shared },
-        owner: Owner { session: SessionId(number(record, 16)), number: number(record, 24) },
+        class: if record[1] == 1 {
+            Class::Record
+        } else {
+            Class::Whole
+        },
+        kind: if record[2] == 1 {
+            Kind::Exclusive
+        } else {
+            Kind::Shared
+        },
+        owner: Owner {
+            session: SessionId(number(record, 16)),
+            number: number(record, 24),
+        },
         start: number(record, 32),
         end: number(record, 40),
         pid: u32::from_le_bytes(record[4..8].try_into().expect("4 bytes")),
@@ -170,7 +197,11 @@ struct State {
 impl SessionLedger {
     /// Continues what the previous process has left; also returns its locks.
     pub(crate) fn new(saved: SavedSession) -> (Self, SavedLocks) {
-        let mut state = State { previous: saved.previous, session: saved.session_entry, ..State::default() };
+        let mut state = State {
+            previous: saved.previous,
+            session: saved.session_entry,
+            ..State::default()
+        };
         for (ino, entry) in saved.lock_entries {
             state.locks.entry(ino).or_default().push(entry);
         }
@@ -178,7 +209,11 @@ impl SessionLedger {
             state.to_end.push(file_id);
             state.pending.insert(file_id, entry);
         }
-        let inner = Inner { ledger: saved.ledger, process: saved.predecessors + 1, state: Mutex::new(state) };
+        let inner = Inner {
+            ledger: saved.ledger,
+            process: saved.predecessors + 1,
+            state: Mutex::new(state),
+        };
         (Self(Some(inner)), saved.locks)
     }
 
@@ -188,17 +223,28 @@ impl SessionLedger {
 
     /// The client id for opening a session: for the first session that of the previous process, then a random one.
     pub(crate) fn client_id(&self) -> Uuid {
-        let previous = self.0.as_ref().and_then(|inner| Self::state(inner).previous);
+        let previous = self
+            .0
+            .as_ref()
+            .and_then(|inner| Self::state(inner).previous);
         previous.map_or_else(Uuid::random, |previous| previous.client_id)
     }
 
     /// Records a new session. Returns the number before its first sequence number, the pending versions to end in it,
     /// and the session of the previous process if the cluster has ended that one and opened another.
-    pub(crate) fn session_opened(&self, client_id: Uuid, id: SessionId) -> (u64, Vec<FileId>, Option<SessionId>) {
-        let Some(inner) = &self.0 else { return (0, Vec::new(), None) };
+    pub(crate) fn session_opened(
+        &self,
+        client_id: Uuid,
+        id: SessionId,
+    ) -> (u64, Vec<FileId>, Option<SessionId>) {
+        let Some(inner) = &self.0 else {
+            return (0, Vec::new(), None);
+        };
         let mut state = Self::state(inner);
         let previous = state.previous.take();
-        let ended = previous.map(|previous| previous.id).filter(|previous| *previous != id);
+        let ended = previous
+            .map(|previous| previous.id)
+            .filter(|previous| *previous != id);
         let to_end = std::mem::take(&mut state.to_end);
         if previous.is_none() || ended.is_some() {
             // Pending versions end with their session, those of this process too.
@@ -211,7 +257,10 @@ impl SessionLedger {
         put(&mut record, 32, id.0);
         let outcome = match &state.session {
             Some(entry) => entry.set(&record),
-            None => inner.ledger.put(&record).map(|entry| state.session = Some(entry)),
+            None => inner
+                .ledger
+                .put(&record)
+                .map(|entry| state.session = Some(entry)),
         };
         log_failure(outcome, "a session");
         let to_end = if ended.is_some() { Vec::new() } else { to_end };
@@ -225,7 +274,10 @@ impl SessionLedger {
         record[0] = PENDING_KIND;
         record[16..32].copy_from_slice(file_id.as_bytes());
         let put = inner.ledger.put(&record);
-        log_failure(put.map(|entry| drop(Self::state(inner).pending.insert(file_id, entry))), "a pending version");
+        log_failure(
+            put.map(|entry| drop(Self::state(inner).pending.insert(file_id, entry))),
+            "a pending version",
+        );
     }
 
     /// Removes the record of a pending version that has ended.
@@ -239,15 +291,22 @@ impl SessionLedger {
     /// confirmed.
     pub(crate) fn set_locks(&self, ino: InodeId, held: &Locks, leaving: &Locks) {
         let Some(inner) = &self.0 else { return };
-        let records = [(held, false), (leaving, true)].into_iter().flat_map(|(locks, is_leaving)| {
-            let of_file = locks.iter().filter(move |(file, _)| *file == ino);
-            of_file.map(move |(_, lock)| encode_lock(ino, lock, is_leaving))
-        });
+        let records =
+            [(held, false), (leaving, true)]
+                .into_iter()
+                .flat_map(|(locks, is_leaving)| {
+                    let of_file = locks.iter().filter(move |(file, _)| *file == ino);
+                    of_file.map(move |(_, lock)| encode_lock(ino, lock, is_leaving))
+                });
         // The new records are written before the old ones go, so that every lock is recorded at any time.
         let entries: Result<Vec<_>, _> = records.map(|record| inner.ledger.put(&record)).collect();
         let outcome = entries.map(|entries| {
             let mut state = Self::state(inner);
-            let _ = if entries.is_empty() { state.locks.remove(&ino) } else { state.locks.insert(ino, entries) };
+            let _ = if entries.is_empty() {
+                state.locks.remove(&ino)
+            } else {
+                state.locks.insert(ino, entries)
+            };
         });
         log_failure(outcome, "a lock");
     }
@@ -273,7 +332,12 @@ mod tests {
     use super::*;
 
     fn reopen(ledger: &Ledger) -> SavedSession {
-        let file = File::from(ledger.descriptor().try_clone_to_owned().expect("a descriptor"));
+        let file = File::from(
+            ledger
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        );
         let (ledger, mut found) = Ledger::open(file).expect("whole");
         ledger.take_over();
         let saved = SavedSession::new(ledger, &mut found);
@@ -284,7 +348,10 @@ mod tests {
     fn lock(session: u64, start: u64) -> Lock {
         Lock {
             class: Class::Record,
-            owner: Owner { session: SessionId(session), number: 77 },
+            owner: Owner {
+                session: SessionId(session),
+                number: 77,
+            },
             kind: Kind::Exclusive,
             start,
             end: start + 9,
@@ -295,7 +362,8 @@ mod tests {
     #[test]
     fn a_successor_goes_on_in_the_same_session() {
         let ledger = Ledger::new().expect("memory");
-        let (first, _) = SessionLedger::new(SavedSession::new(Arc::clone(&ledger), &mut Vec::new()));
+        let (first, _) =
+            SessionLedger::new(SavedSession::new(Arc::clone(&ledger), &mut Vec::new()));
         let client_id = first.client_id();
         let (base, to_end, ended) = first.session_opened(client_id, SessionId(5));
         assert_eq!((base, to_end.len(), ended), (SEQS_PER_PROCESS, 0, None));
@@ -304,12 +372,21 @@ mod tests {
         first.remove_pending(FileId([1; 16]));
         let locks = |all: &[(u64, Lock)]| {
             let mut locks = Locks::default();
-            all.iter().for_each(|(ino, lock)| locks.take(InodeId(*ino), *lock).expect("free"));
+            all.iter()
+                .for_each(|(ino, lock)| locks.take(InodeId(*ino), *lock).expect("free"));
             locks
         };
         let none = Locks::default();
-        first.set_locks(InodeId(12), &locks(&[(12, lock(5, 0)), (12, lock(5, 100)), (14, lock(5, 0))]), &none);
-        first.set_locks(InodeId(12), &locks(&[(12, lock(5, 100))]), &locks(&[(12, lock(5, 0))]));
+        first.set_locks(
+            InodeId(12),
+            &locks(&[(12, lock(5, 0)), (12, lock(5, 100)), (14, lock(5, 0))]),
+            &none,
+        );
+        first.set_locks(
+            InodeId(12),
+            &locks(&[(12, lock(5, 100))]),
+            &locks(&[(12, lock(5, 0))]),
+        );
         first.set_locks(InodeId(13), &locks(&[(13, lock(5, 0))]), &none);
         first.set_locks(InodeId(13), &none, &none);
 
@@ -317,27 +394,36 @@ mod tests {
         assert!(saved.is_inherited());
         assert_eq!(saved.locks(), [(InodeId(12), Class::Record, 77)]);
         let (second, locks) = SessionLedger::new(saved);
-        let (held, leaving) = (vec![(InodeId(12), lock(5, 100))], vec![(InodeId(12), lock(5, 0))]);
+        let held = vec![(InodeId(12), lock(5, 100))];
+        let leaving = vec![(InodeId(12), lock(5, 0))];
         assert_eq!(locks, SavedLocks { held, leaving });
         assert_eq!(second.client_id(), client_id);
         let (base, to_end, ended) = second.session_opened(client_id, SessionId(5));
         assert_eq!((base, ended), (2 * SEQS_PER_PROCESS, None));
         assert_eq!(to_end, [FileId([2; 16])]);
-        assert_ne!(second.client_id(), client_id, "a session after that one is another one");
+        assert_ne!(
+            second.client_id(),
+            client_id,
+            "a session after that one is another one"
+        );
         std::mem::forget(first);
     }
 
     #[test]
     fn nothing_is_ended_in_a_session_that_came_too_late() {
         let ledger = Ledger::new().expect("memory");
-        let (first, _) = SessionLedger::new(SavedSession::new(Arc::clone(&ledger), &mut Vec::new()));
+        let (first, _) =
+            SessionLedger::new(SavedSession::new(Arc::clone(&ledger), &mut Vec::new()));
         let client_id = first.client_id();
         first.session_opened(client_id, SessionId(5));
         first.add_pending(FileId([1; 16]));
         let (second, _) = SessionLedger::new(reopen(&ledger));
         let (_, to_end, ended) = second.session_opened(client_id, SessionId(6));
         assert_eq!((to_end.len(), ended), (0, Some(SessionId(5))));
-        assert!(reopen(&ledger).pending.is_empty(), "it went with the session");
+        assert!(
+            reopen(&ledger).pending.is_empty(),
+            "it went with the session"
+        );
         std::mem::forget(first);
     }
 }

@@ -29,12 +29,17 @@ pub(crate) struct Hashing {
 impl Hashing {
     pub(crate) fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
-        Self { slots: Arc::new(Semaphore::new(cores.clamp(2, 8))) }
+        Self {
+            slots: Arc::new(Semaphore::new(cores.clamp(2, 8))),
+        }
     }
 
     /// Both checksums of a new chunk.
     pub(crate) async fn sums(&self, data: &Bytes) -> Sums {
-        let work = |data: &[u8]| Sums { sha256: checksum::sha256(data), block_crcs: checksum::block_crcs(data) };
+        let work = |data: &[u8]| Sums {
+            sha256: checksum::sha256(data),
+            block_crcs: checksum::block_crcs(data),
+        };
         if data.len() <= INLINE_BYTES {
             return work(data);
         }
@@ -57,7 +62,12 @@ impl Hashing {
     }
 
     async fn elsewhere<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let permit = self.slots.clone().acquire_owned().await.expect("never closed");
+        let permit = self
+            .slots
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("never closed");
         let task = dfs_proto::machine::spawn_blocking(move || {
             let out = work();
             drop(permit);
@@ -84,7 +94,12 @@ mod tests {
             let sums = hashing.sums(&data).await;
             assert_eq!(sums.sha256, checksum::sha256(&data));
             let half = data.len() / 2;
-            assert_eq!(hashing.sha256(&[data.slice(..half), data.slice(half..)]).await, sums.sha256);
+            assert_eq!(
+                hashing
+                    .sha256(&[data.slice(..half), data.slice(half..)])
+                    .await,
+                sums.sha256
+            );
         }
     }
 }

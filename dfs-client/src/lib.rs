@@ -45,6 +45,8 @@ pub use handover::{CLIENT_KINDS, SavedSession};
 pub use locks::LockRequest;
 pub use options::{Options, Settings};
 pub use read::{Reader, Seek};
-pub use types::{Created, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs};
+pub use types::{
+    Created, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs,
+};
 pub use watch::{Changes, WatchCursor};
 pub use write::Writer;

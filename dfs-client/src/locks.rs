@@ -51,13 +51,34 @@ impl LockRequest {
 
     fn all_in(self, ino: InodeId, locks: &Locks) -> impl Iterator<Item = Lock> {
         let wanted = (ino, self.class, self.owner);
-        let of_owner = locks.iter().filter(move |(ino, lock)| (*ino, lock.class, lock.owner.number) == wanted);
-        of_owner.map(|(_, lock)| *lock).filter(move |lock| lock.start <= self.end && self.start <= lock.end)
+        let of_owner = locks
+            .iter()
+            .filter(move |(ino, lock)| (*ino, lock.class, lock.owner.number) == wanted);
+        of_owner
+            .map(|(_, lock)| *lock)
+            .filter(move |lock| lock.start <= self.end && self.start <= lock.end)
     }
 
     fn held_by(self, session: SessionId) -> Lock {
-        let Self { class, owner, kind, start, end, pid } = self;
-        Lock { class, owner: Owner { session, number: owner }, kind, start, end, pid }
+        let Self {
+            class,
+            owner,
+            kind,
+            start,
+            end,
+            pid,
+        } = self;
+        Lock {
+            class,
+            owner: Owner {
+                session,
+                number: owner,
+            },
+            kind,
+            start,
+            end,
+            pid,
+        }
     }
 }
 
@@ -91,13 +112,23 @@ impl HeldLocks {
             }
             Mutex::new(locks)
         };
-        Self { held: all(saved.held), leaving: all(saved.leaving), ..Self::default() }
+        Self {
+            held: all(saved.held),
+            leaving: all(saved.leaving),
+            ..Self::default()
+        }
     }
 
     /// Changes the locks of a file, those that are held and those that are leaving, and records the result for the next
     /// process.
-    fn change(&self, ledger: &SessionLedger, ino: InodeId, change: impl FnOnce(&mut Locks, &mut Locks)) {
-        let (mut held, mut leaving) = (self.lock(), self.leaving());
+    fn change(
+        &self,
+        ledger: &SessionLedger,
+        ino: InodeId,
+        change: impl FnOnce(&mut Locks, &mut Locks),
+    ) {
+        let mut held = self.lock();
+        let mut leaving = self.leaving();
         change(&mut held, &mut leaving);
         ledger.set_locks(ino, &held, &leaving);
     }
@@ -122,27 +153,44 @@ impl HeldLocks {
 
     /// The session in which the owner of `request` holds a lock in its range, if it does.
     fn session_of(&self, ino: InodeId, request: LockRequest) -> Option<SessionId> {
-        request.find_in(ino, &self.lock()).map(|lock| lock.owner.session)
+        request
+            .find_in(ino, &self.lock())
+            .map(|lock| lock.owner.session)
     }
 
     /// All locks of a session in wire format, for the report to a new leader.
     pub(crate) fn of_session(&self, session: SessionId) -> Vec<v1::FileLock> {
         let held = self.lock();
-        held.iter().filter(|(_, l)| l.owner.session == session).map(|(ino, l)| convert::lock_to_wire(ino, l)).collect()
+        held.iter()
+            .filter(|(_, l)| l.owner.session == session)
+            .map(|(ino, l)| convert::lock_to_wire(ino, l))
+            .collect()
     }
 
     /// Notes that the cluster has ended a session, and its locks with it; returns their number.
     pub(crate) fn lost(&self, session: SessionId) -> usize {
         let mut held = self.lock();
-        let of_session = held.iter().filter(|(_, lock)| lock.owner.session == session);
+        let of_session = held
+            .iter()
+            .filter(|(_, lock)| lock.owner.session == session);
         let ended: Vec<(InodeId, Lock)> = of_session.map(|(ino, lock)| (ino, *lock)).collect();
         held.retain(|other| other != session);
         self.leaving().retain(|other| other != session);
         let mut lost = self.lost_locks();
         for (ino, lock) in &ended {
-            let owner = Owner { session: NO_SESSION, ..lock.owner };
+            let owner = Owner {
+                session: NO_SESSION,
+                ..lock.owner
+            };
             // Shared, because it excludes nobody any more. So it cannot fail.
-            let _ = lost.take(*ino, Lock { owner, kind: Kind::Shared, ..*lock });
+            let _ = lost.take(
+                *ino,
+                Lock {
+                    owner,
+                    kind: Kind::Shared,
+                    ..*lock
+                },
+            );
         }
         ended.len()
     }
@@ -153,30 +201,58 @@ impl HeldLocks {
 
     /// Notes that an owner has unlocked a range.
     fn unlocked(&self, ino: InodeId, request: LockRequest) {
-        let Lock { class, owner, start, end, .. } = request.held_by(NO_SESSION);
+        let Lock {
+            class,
+            owner,
+            start,
+            end,
+            ..
+        } = request.held_by(NO_SESSION);
         self.lost_locks().give_up(ino, class, owner, start, end);
     }
 
     fn has_lost(&self, ino: InodeId, request: LockRequest) -> bool {
         let wanted = (ino, request.class, request.owner);
-        self.lost_locks().iter().any(|(ino, lock)| (ino, lock.class, lock.owner.number) == wanted)
+        self.lost_locks()
+            .iter()
+            .any(|(ino, lock)| (ino, lock.class, lock.owner.number) == wanted)
     }
 }
 
 impl Dfs {
     fn change_locks(&self, ino: InodeId, change: impl FnOnce(&mut Locks, &mut Locks)) {
-        self.shared.cluster.sessions.locks.change(&self.shared.cluster.ledger, ino, change);
+        self.shared
+            .cluster
+            .sessions
+            .locks
+            .change(&self.shared.cluster.ledger, ino, change);
     }
 
-    async fn ask_lock(&self, ino: InodeId, lock: Lock, action: LockAction) -> Result<Option<Lock>, Error> {
+    async fn ask_lock(
+        &self,
+        ino: InodeId,
+        lock: Lock,
+        action: LockAction,
+    ) -> Result<Option<Lock>, Error> {
         let request = v1::LockRequest {
             session_id: lock.owner.session.0,
             lock: Some(convert::lock_to_wire(ino, &lock)),
             action: convert::lock_action_to_wire(action).into(),
         };
         let what = || format!("locking inode {ino}");
-        let answer = self.shared.cluster.call(&what, request, |c, q| async move { metadata(c).lock(q).await }).await?;
-        let conflict = answer.conflict.map(|wire| convert::lock(NO_SESSION, &wire)).transpose()?;
+        let answer = self
+            .shared
+            .cluster
+            .call(
+                &what,
+                request,
+                |c, q| async move { metadata(c).lock(q).await },
+            )
+            .await?;
+        let conflict = answer
+            .conflict
+            .map(|wire| convert::lock(NO_SESSION, &wire))
+            .transpose()?;
         Ok(conflict.map(|(_, lock)| lock))
     }
 
@@ -185,11 +261,26 @@ impl Dfs {
     ///
     /// # Errors
     /// No answer within the deadline. The leader may have granted the lock anyway, so it is released in the background.
-    pub async fn take_lock(&self, ino: InodeId, request: LockRequest, wait: bool) -> Result<Option<Lock>, Error> {
+    pub async fn take_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        wait: bool,
+    ) -> Result<Option<Lock>, Error> {
         let session = self.shared.cluster.session().await?;
         let lock = request.held_by(session.id);
-        let action = if wait { LockAction::Wait } else { LockAction::Take };
-        let _gate = self.shared.cluster.sessions.locks.gate(ino, request.owner).await;
+        let action = if wait {
+            LockAction::Wait
+        } else {
+            LockAction::Take
+        };
+        let _gate = self
+            .shared
+            .cluster
+            .sessions
+            .locks
+            .gate(ino, request.owner)
+            .await;
         let outcome = self.ask_lock(ino, lock, action).await;
         match &outcome {
             Ok(None) => {
@@ -202,10 +293,14 @@ impl Dfs {
             }
             // flock(2) releases the lock that the owner has when it converts it, even if the new lock is not granted.
             Ok(Some(_)) if request.class == Class::Whole => {
-                self.change_locks(ino, |held, _| _ = held.give_up(ino, lock.class, lock.owner, 0, u64::MAX));
+                self.change_locks(ino, |held, _| {
+                    _ = held.give_up(ino, lock.class, lock.owner, 0, u64::MAX)
+                });
             }
             Ok(Some(_)) => {}
-            Err(error) if error.code == ErrorCode::SessionExpired => self.shared.cluster.session_lost(&session),
+            Err(error) if error.code == ErrorCode::SessionExpired => {
+                self.shared.cluster.session_lost(&session)
+            }
             Err(_) => {
                 self.change_locks(ino, |held, leaving| leave(ino, lock, held, leaving));
                 self.give_up_later(ino, request, session.id);
@@ -218,9 +313,14 @@ impl Dfs {
     ///
     /// # Errors
     /// No answer within the deadline.
-    pub async fn test_lock(&self, ino: InodeId, request: LockRequest) -> Result<Option<Lock>, Error> {
+    pub async fn test_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<Option<Lock>, Error> {
         let session = self.shared.cluster.session().await?;
-        self.ask_lock(ino, request.held_by(session.id), LockAction::Test).await
+        self.ask_lock(ino, request.held_by(session.id), LockAction::Test)
+            .await
     }
 
     /// Releases the locks of the owner in the range of `request`. Always succeeds: if the leader cannot be reached, it
@@ -248,7 +348,9 @@ impl Dfs {
     /// waits.
     #[must_use]
     pub fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        request.all_in(ino, &self.shared.cluster.sessions.locks.lock()).any(|lock| lock.kind == Kind::Exclusive)
+        request
+            .all_in(ino, &self.shared.cluster.sessions.locks.lock())
+            .any(|lock| lock.kind == Kind::Exclusive)
     }
 
     /// Releases the locks of the owner in the range of `request` in the background.
@@ -259,7 +361,9 @@ impl Dfs {
     }
 
     async fn give_up_held(&self, ino: InodeId, request: LockRequest) {
-        let Some((session, _gate)) = self.forget_held(ino, request).await else { return };
+        let Some((session, _gate)) = self.forget_held(ino, request).await else {
+            return;
+        };
         if let Err(error) = self.tell_given_up(ino, request.held_by(session)).await {
             tracing::debug!(%error, %ino, "a lock is given up later");
             self.give_up_later(ino, request, session);
@@ -280,9 +384,35 @@ impl Dfs {
         // The previous process may have renewed the session long ago. Not before now, because the leader is told what is
         // open.
         self.shared.cluster.sessions.hurry.notify_one();
-        let leaving: Vec<_> = self.shared.cluster.sessions.locks.leaving().iter().map(|(ino, l)| (ino, *l)).collect();
-        for (ino, Lock { class, owner, kind, start, end, pid }) in leaving {
-            let request = LockRequest { class, owner: owner.number, kind, start, end, pid };
+        let leaving: Vec<_> = self
+            .shared
+            .cluster
+            .sessions
+            .locks
+            .leaving()
+            .iter()
+            .map(|(ino, l)| (ino, *l))
+            .collect();
+        for (
+            ino,
+            Lock {
+                class,
+                owner,
+                kind,
+                start,
+                end,
+                pid,
+            },
+        ) in leaving
+        {
+            let request = LockRequest {
+                class,
+                owner: owner.number,
+                kind,
+                start,
+                end,
+                pid,
+            };
             self.give_up_later(ino, request, owner.session);
         }
     }
@@ -291,7 +421,11 @@ impl Dfs {
     /// leader must be told; until then nobody may pass the gate of their owner.
     ///
     /// This may be the session of the previous process, which this one has not opened again yet.
-    async fn forget_held(&self, ino: InodeId, request: LockRequest) -> Option<(SessionId, OwnedMutexGuard<()>)> {
+    async fn forget_held(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
         let locks = &self.shared.cluster.sessions.locks;
         let gate = locks.gate(ino, request.owner).await;
         // A lock that is not known here, but was perhaps granted, is already being released in the background.
@@ -307,12 +441,15 @@ impl Dfs {
     /// Tells the leader about all locks in the range of `request` that are leaving, until it has confirmed that, the owner
     /// has taken them again, or the session has ended.
     fn give_up_later(&self, ino: InodeId, request: LockRequest, session: SessionId) {
-        let (dfs, stop) = (self.clone(), self.shared.cluster.stop.clone());
+        let dfs = self.clone();
+        let stop = self.shared.cluster.stop.clone();
         self.shared.cluster.tasks.spawn(async move {
             let sessions = &dfs.shared.cluster.sessions;
             while sessions.live().is_none_or(|live| live.id == session) {
                 let gate = sessions.locks.gate(ino, request.owner).await;
-                let Some(lock) = request.find_in(ino, &sessions.locks.leaving()) else { return };
+                let Some(lock) = request.find_in(ino, &sessions.locks.leaving()) else {
+                    return;
+                };
                 if dfs.tell_given_up(ino, lock).await.is_ok() {
                     continue;
                 }
@@ -329,8 +466,16 @@ impl Dfs {
 /// Notes that the leader has to release `lock`, except for what its owner holds.
 fn leave(ino: InodeId, lock: Lock, held: &Locks, leaving: &mut Locks) {
     // Shared locks do not conflict.
-    let _ = leaving.take(ino, Lock { kind: Kind::Shared, ..lock });
-    let of_owner = held.iter().filter(|(file, held)| (*file, held.class, held.owner) == (ino, lock.class, lock.owner));
+    let _ = leaving.take(
+        ino,
+        Lock {
+            kind: Kind::Shared,
+            ..lock
+        },
+    );
+    let of_owner = held
+        .iter()
+        .filter(|(file, held)| (*file, held.class, held.owner) == (ino, lock.class, lock.owner));
     for (_, kept) in of_owner {
         leaving.give_up(ino, kept.class, kept.owner, kept.start, kept.end);
     }
@@ -342,16 +487,30 @@ mod tests {
 
     #[test]
     fn a_lost_lock_is_known_until_its_owner_unlocks_all_of_it() {
-        let (ino, session) = (InodeId(7), SessionId(3));
-        let request =
-            |owner, start, end| LockRequest { class: Class::Record, owner, kind: Kind::Exclusive, start, end, pid: 0 };
-        let held = [request(1, 0, 9), request(2, 10, 19)].map(|request| (ino, request.held_by(session)));
-        let locks = HeldLocks::with(SavedLocks { held: held.into(), leaving: vec![] });
+        let ino = InodeId(7);
+        let session = SessionId(3);
+        let request = |owner, start, end| LockRequest {
+            class: Class::Record,
+            owner,
+            kind: Kind::Exclusive,
+            start,
+            end,
+            pid: 0,
+        };
+        let held =
+            [request(1, 0, 9), request(2, 10, 19)].map(|request| (ino, request.held_by(session)));
+        let locks = HeldLocks::with(SavedLocks {
+            held: held.into(),
+            leaving: vec![],
+        });
         assert!(!locks.has_lost(ino, request(1, 0, 0)));
         assert_eq!(locks.lost(session), 2);
         assert_eq!(locks.lost(session), 0);
         locks.unlocked(ino, request(1, 0, 4));
-        assert!(locks.has_lost(ino, request(1, 0, 0)), "it has unlocked only a part");
+        assert!(
+            locks.has_lost(ino, request(1, 0, 0)),
+            "it has unlocked only a part"
+        );
         locks.unlocked(ino, request(1, 0, u64::MAX));
         assert!(!locks.has_lost(ino, request(1, 0, 0)));
         assert!(locks.has_lost(ino, request(2, 0, 0)));

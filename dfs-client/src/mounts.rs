@@ -37,8 +37,23 @@ pub struct Mounted {
 /// # Errors
 /// The kernel's mount table cannot be read.
 pub fn mounted() -> io::Result<Vec<Mounted>> {
-    let mounts = mount_table::read()?.into_iter().filter(|mount| mount.kind == mount_table::DFS);
-    Ok(mounts.map(|Mount { device: (_, device), path, source, .. }| Mounted { device, path, source }).collect())
+    let mounts = mount_table::read()?
+        .into_iter()
+        .filter(|mount| mount.kind == mount_table::DFS);
+    Ok(mounts
+        .map(
+            |Mount {
+                 device: (_, device),
+                 path,
+                 source,
+                 ..
+             }| Mounted {
+                device,
+                path,
+                source,
+            },
+        )
+        .collect())
 }
 
 /// Minor device number of the dfs mount that is visible at `path` (absolute, without symbolic links); `None` if
@@ -53,7 +68,8 @@ pub fn seen_at(path: &Path) -> io::Result<Option<u32>> {
 /// Of several mounts on the same path, the last one is visible.
 fn find(mounts: &[Mount], wanted: &Path) -> Option<u32> {
     let last = mounts.iter().rfind(|mount| mount.path == wanted);
-    last.filter(|mount| mount.kind == mount_table::DFS).map(|mount| mount.device.1)
+    last.filter(|mount| mount.kind == mount_table::DFS)
+        .map(|mount| mount.device.1)
 }
 
 /// The default directory for the sockets of mounts: `/run/dfs` for root, for other users a directory of their login
@@ -70,7 +86,11 @@ pub fn run_dir(is_root: bool) -> PathBuf {
 /// All directories that may contain sockets of mounts on this machine.
 #[must_use]
 pub fn run_dirs() -> Vec<PathBuf> {
-    let mut dirs = vec![run_dir(true), run_dir(false), env::temp_dir().join("dfs-run")];
+    let mut dirs = vec![
+        run_dir(true),
+        run_dir(false),
+        env::temp_dir().join("dfs-run"),
+    ];
     let users = fs::read_dir("/run/user").into_iter().flatten().flatten();
     dirs.extend(users.map(|user| user.path().join("dfs")));
     dirs.sort_unstable();

@@ -147,7 +147,8 @@ impl Nodes {
 
     /// Notes how long it took to store a chunk.
     pub(crate) fn took_chunk(&self, time: Duration) {
-        self.takes_slowly.store(time >= SLOW_AFTER, Ordering::Relaxed);
+        self.takes_slowly
+            .store(time >= SLOW_AFTER, Ordering::Relaxed);
     }
 
     /// Waits for permission to store a chunk. `None` if none is needed, because storing is fast.
@@ -165,7 +166,8 @@ impl Nodes {
                 Some(node) => node.update(&address),
                 None => {
                     let mut map = self.map.write();
-                    map.entry(address.id).or_insert_with(|| Arc::new(Node::new(&address, self.traffic.part())));
+                    map.entry(address.id)
+                        .or_insert_with(|| Arc::new(Node::new(&address, self.traffic.part())));
                 }
             }
         }
@@ -182,7 +184,10 @@ impl Nodes {
     /// Nodes that failed recently.
     pub(crate) fn avoid(&self) -> Vec<NodeId> {
         let map = self.map.read();
-        map.values().filter(|node| node.failed_lately()).map(|node| node.id).collect()
+        map.values()
+            .filter(|node| node.failed_lately())
+            .map(|node| node.id)
+            .collect()
     }
 
     /// Forgets all failures, because the metadata found no placement without these nodes.
@@ -200,16 +205,26 @@ impl Nodes {
     pub(crate) fn score(&self, node: &Node) -> Score {
         let inner = node.lock();
         let host = inner.address.rsplit_once(':').map_or("", |(host, _)| host);
-        let healthy = matches!(inner.state, NodeState::Alive | NodeState::Draining | NodeState::Maintenance);
+        let healthy = matches!(
+            inner.state,
+            NodeState::Alive | NodeState::Draining | NodeState::Maintenance
+        );
         let in_flight = node.in_flight.load(Ordering::Relaxed) as u64;
         let latency_us = inner.latency.map_or(0, Latency::faded_us);
         let load_us = match self.local_host.as_deref() {
             // Its latency shows how many reads wait there.
             Some(local) if local == host => latency_us / LOCAL_ADVANTAGE,
-            Some(_) => (in_flight + 1).saturating_mul(latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64)),
+            Some(_) => (in_flight + 1)
+                .saturating_mul(latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64)),
             None => (in_flight + 1).saturating_mul(latency_us.max(100)),
         };
-        Score { unhealthy: !healthy || inner.failed_at.is_some_and(|when| when.elapsed() < AVOID_TIME), load_us }
+        Score {
+            unhealthy: !healthy
+                || inner
+                    .failed_at
+                    .is_some_and(|when| when.elapsed() < AVOID_TIME),
+            load_us,
+        }
     }
 
     /// The next connection to `node`.
@@ -218,14 +233,20 @@ impl Nodes {
         if inner.connections.is_none() {
             let connect = || {
                 let traffic = node.traffic.part();
-                let channel = transport::connect_for_chunks(&inner.address, self.connect_timeout, &traffic)
-                    .map_err(|error| RpcError::new(ErrorCode::Unavailable, format!("node {}: {error}", node.id)))?;
+                let channel =
+                    transport::connect_for_chunks(&inner.address, self.connect_timeout, &traffic)
+                        .map_err(|error| {
+                        RpcError::new(ErrorCode::Unavailable, format!("node {}: {error}", node.id))
+                    })?;
                 Ok::<_, RpcError>(Connection { channel, traffic })
             };
             inner.connections = Some([connect()?, connect()?]);
         }
         let turn = node.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_NODE;
-        let connection = inner.connections.as_ref().map(|connections| connections[turn].clone());
+        let connection = inner
+            .connections
+            .as_ref()
+            .map(|connections| connections[turn].clone());
         Ok(connection.expect("made above"))
     }
 }
@@ -258,7 +279,8 @@ impl Node {
         if *inner.address != *address.address {
             inner.address = Arc::from(address.address.as_str());
             inner.connections = None;
-            (inner.failed_at, inner.misled_at) = (None, None);
+            inner.failed_at = None;
+            inner.misled_at = None;
         }
     }
 
@@ -267,7 +289,9 @@ impl Node {
     }
 
     pub(crate) fn failed_lately(&self) -> bool {
-        self.lock().failed_at.is_some_and(|when| when.elapsed() < AVOID_TIME)
+        self.lock()
+            .failed_at
+            .is_some_and(|when| when.elapsed() < AVOID_TIME)
     }
 
     /// It received a chunk, but did not reach enough others that store it.
@@ -277,12 +301,18 @@ impl Node {
 
     /// Whether another node should receive a chunk first: the fault may lie between this one and the others.
     pub(crate) fn misled_lately(&self) -> bool {
-        self.lock().misled_at.is_some_and(|when| when.elapsed() < AVOID_TIME)
+        self.lock()
+            .misled_at
+            .is_some_and(|when| when.elapsed() < AVOID_TIME)
     }
 
     /// Whether `connection` is still in use for new calls.
     fn has(&self, connection: &Connection) -> bool {
-        self.lock().connections.iter().flatten().any(|own| own.traffic.is(&connection.traffic))
+        self.lock()
+            .connections
+            .iter()
+            .flatten()
+            .any(|own| own.traffic.is(&connection.traffic))
     }
 
     /// Makes the next call open new connections, because the old ones are dead although nobody closed them. Calls in
@@ -295,7 +325,10 @@ impl Node {
     pub(crate) fn overtaken(&self, silent: Duration) {
         let mut inner = self.lock();
         let silent_for = Latency::now(silent);
-        if inner.latency.is_none_or(|known| known.faded_us() < silent_for.us) {
+        if inner
+            .latency
+            .is_none_or(|known| known.faded_us() < silent_for.us)
+        {
             inner.latency = Some(silent_for);
         }
         if silent >= HUNG_AFTER {
@@ -309,13 +342,19 @@ impl Node {
 
     pub(crate) fn start(self: &Arc<Self>) -> InFlight {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        InFlight { node: self.clone(), started: Instant::now() }
+        InFlight {
+            node: self.clone(),
+            started: Instant::now(),
+        }
     }
 }
 
 impl Latency {
     fn now(took: Duration) -> Self {
-        Self { us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX), noted: Instant::now() }
+        Self {
+            us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            noted: Instant::now(),
+        }
     }
 
     fn halvings(&self) -> u32 {
@@ -357,7 +396,12 @@ mod tests {
     use super::*;
 
     fn address(id: u32, host: &str, state: NodeState) -> NodeAddress {
-        NodeAddress { id: NodeId(id), address: format!("{host}:4000"), name: String::new(), state }
+        NodeAddress {
+            id: NodeId(id),
+            address: format!("{host}:4000"),
+            name: String::new(),
+            state,
+        }
     }
 
     #[test]
@@ -385,12 +429,19 @@ mod tests {
     #[test]
     fn a_local_node_is_preferred_unless_it_is_much_slower() {
         let nodes = Nodes::new(Duration::from_secs(1), Some("here".into()));
-        nodes.learn(vec![address(1, "here", NodeState::Alive), address(2, "there", NodeState::Alive)]);
+        nodes.learn(vec![
+            address(1, "here", NodeState::Alive),
+            address(2, "there", NodeState::Alive),
+        ]);
         let [local, remote] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
-        let took = |node: &Node, ms| node.lock().latency = Some(Latency::now(Duration::from_millis(ms)));
+        let took =
+            |node: &Node, ms| node.lock().latency = Some(Latency::now(Duration::from_millis(ms)));
         took(&local, 10);
         local.in_flight.store(4, Ordering::Relaxed);
-        assert!(nodes.score(&local) < nodes.score(&remote), "the other was never asked");
+        assert!(
+            nodes.score(&local) < nodes.score(&remote),
+            "the other was never asked"
+        );
         took(&remote, 5);
         assert!(nodes.score(&local) < nodes.score(&remote));
         took(&local, 300);
@@ -400,7 +451,10 @@ mod tests {
     #[test]
     fn a_node_that_was_slow_once_is_asked_again() {
         let nodes = Nodes::new(Duration::from_secs(1), None);
-        nodes.learn(vec![address(1, "there", NodeState::Alive), address(2, "yonder", NodeState::Alive)]);
+        nodes.learn(vec![
+            address(1, "there", NodeState::Alive),
+            address(2, "yonder", NodeState::Alive),
+        ]);
         let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
         let age = |node: &Node, time| node.lock().latency.as_mut().expect("noted").noted -= time;
         usual.lock().latency = Some(Latency::now(Duration::from_millis(5)));

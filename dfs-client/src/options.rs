@@ -71,6 +71,10 @@ pub struct Settings {
 impl Default for Settings {
     /// The defaults of a new cluster, used until the cluster has answered.
     fn default() -> Self {
-        Self { chunk_size: CHUNK_SIZE_DEFAULT, replication: 3, write_quorum: 2 }
+        Self {
+            chunk_size: CHUNK_SIZE_DEFAULT,
+            replication: 3,
+            write_quorum: 2,
+        }
     }
 }

@@ -65,7 +65,13 @@ impl Pool {
             // Some placements have expired, so the batch was too large.
             self.batch = (self.batch / 2).max(BATCH_MIN);
         }
-        let fits = |ready: &Ready| !ready.placement.nodes.iter().any(|node| avoid.contains(node));
+        let fits = |ready: &Ready| {
+            !ready
+                .placement
+                .nodes
+                .iter()
+                .any(|node| avoid.contains(node))
+        };
         let at = self.ready.iter().position(fits)?;
         self.ready.remove(at).map(|ready| ready.placement)
     }
@@ -73,8 +79,16 @@ impl Pool {
 
 impl Placements {
     pub(crate) fn new(cluster: Arc<Cluster>, nodes: Arc<Nodes>) -> Self {
-        let pool = Mutex::new(Pool { ready: VecDeque::new(), batch: BATCH_MIN });
-        Self { cluster, nodes, pool, fetching: tokio::sync::Mutex::new(()) }
+        let pool = Mutex::new(Pool {
+            ready: VecDeque::new(),
+            batch: BATCH_MIN,
+        });
+        Self {
+            cluster,
+            nodes,
+            pool,
+            fetching: tokio::sync::Mutex::new(()),
+        }
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
@@ -104,7 +118,12 @@ impl Placements {
         self.pool().ready.clear();
         self.fetch(&avoid).await?;
         let taken = self.pop(&avoid).or_else(|| self.pop(&[]));
-        taken.ok_or_else(|| Error::new(ErrorCode::NotEnoughNodes, "metadata gave no placement for a new chunk"))
+        taken.ok_or_else(|| {
+            Error::new(
+                ErrorCode::NotEnoughNodes,
+                "metadata gave no placement for a new chunk",
+            )
+        })
     }
 
     /// Fetches the next batch in the background when less than a quarter of the current one is left.
@@ -162,14 +181,27 @@ impl Placements {
         if attempts.into_inner() > 1 {
             self.nodes.forgive();
         }
-        let addresses = answer.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
+        let addresses = answer
+            .nodes
+            .into_iter()
+            .map(TryInto::try_into)
+            .collect::<Result<_, _>>()?;
         self.nodes.learn(addresses);
         let until = Instant::now() + KEEP_MAX.min(Duration::from_millis(answer.valid_ms));
-        let placements = answer.placements.iter().filter(|placement| !placement.nodes.is_empty());
+        let placements = answer
+            .placements
+            .iter()
+            .filter(|placement| !placement.nodes.is_empty());
         let write_quorum = answer.write_quorum;
         let ready = placements.map(|placement| {
             let nodes = convert::replicas(&placement.nodes);
-            Ready { placement: Placement { nodes, write_quorum }, until }
+            Ready {
+                placement: Placement {
+                    nodes,
+                    write_quorum,
+                },
+                until,
+            }
         });
         self.pool().ready.extend(ready);
         Ok(())
@@ -182,17 +214,31 @@ mod tests {
 
     fn ready(nodes: &[u32], valid: Duration) -> Ready {
         let nodes = nodes.iter().copied().map(NodeId).collect();
-        Ready { placement: Placement { nodes, write_quorum: 1 }, until: Instant::now() + valid }
+        Ready {
+            placement: Placement {
+                nodes,
+                write_quorum: 1,
+            },
+            until: Instant::now() + valid,
+        }
     }
 
     #[test]
     fn old_placements_and_failed_nodes_are_passed_over() {
         let hour = Duration::from_secs(3600);
         let mut pool = Pool {
-            ready: [ready(&[1, 2], Duration::ZERO), ready(&[3, 4], hour), ready(&[1, 4], hour)].into(),
+            ready: [
+                ready(&[1, 2], Duration::ZERO),
+                ready(&[3, 4], hour),
+                ready(&[1, 4], hour),
+            ]
+            .into(),
             batch: BATCH_MAX,
         };
-        assert_eq!(pool.take(&[NodeId(3)]).expect("one fits").nodes.as_slice(), [NodeId(1), NodeId(4)]);
+        assert_eq!(
+            pool.take(&[NodeId(3)]).expect("one fits").nodes.as_slice(),
+            [NodeId(1), NodeId(4)]
+        );
         assert_eq!(pool.batch, BATCH_MAX / 2, "one was too old");
         assert!(pool.take(&[NodeId(3)]).is_none());
         assert!(pool.take(&[]).is_some());

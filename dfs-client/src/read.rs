@@ -41,7 +41,11 @@ pub struct Reader {
 
 impl Reader {
     pub(crate) fn new(shared: Arc<Shared>, attr: Attr, layout: Arc<Layout>, pin: Pin) -> Self {
-        Self { attr, core: ReaderCore::new(shared, layout), _pin: pin }
+        Self {
+            attr,
+            core: ReaderCore::new(shared, layout),
+            _pin: pin,
+        }
     }
 
     /// Another reader of the same version, with read-ahead of its own. They share the list of chunks.
@@ -49,7 +53,12 @@ impl Reader {
     pub fn apart(&self) -> Self {
         let ReaderCore { shared, layout, .. } = &*self.core;
         let pin = shared.cluster.sessions.pin(layout.file_id());
-        Self::new(Arc::clone(shared), self.attr.clone(), Arc::clone(layout), pin)
+        Self::new(
+            Arc::clone(shared),
+            self.attr.clone(),
+            Arc::clone(layout),
+            pin,
+        )
     }
 
     /// Attributes of the file when it was opened.
@@ -73,9 +82,18 @@ impl Reader {
     /// Finds the next data or hole at or after `offset`, in units of whole chunks; `None` if there is none.
     #[must_use]
     pub fn seek(&self, offset: u64, what: Seek) -> Option<u64> {
-        let Layout::Replicated { size, chunk_size, chunks, .. } = self.layout();
-        let is_hole =
-            |index| usize::try_from(index).ok().and_then(|index| chunks.get(index)).is_none_or(ChunkRef::is_hole);
+        let Layout::Replicated {
+            size,
+            chunk_size,
+            chunks,
+            ..
+        } = self.layout();
+        let is_hole = |index| {
+            usize::try_from(index)
+                .ok()
+                .and_then(|index| chunks.get(index))
+                .is_none_or(ChunkRef::is_hole)
+        };
         seek(*size, (*chunk_size).into(), offset, what, is_hole)
     }
 
@@ -84,6 +102,9 @@ impl Reader {
     /// # Errors
     /// Every copy is corrupt (`Io`), or no replica was reachable within the deadline (`Unavailable`).
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
-        self.core.read(offset, len).await.map_err(|error| error.context(&format!("inode {}", self.attr.ino)))
+        self.core
+            .read(offset, len)
+            .await
+            .map_err(|error| error.context(&format!("inode {}", self.attr.ino)))
     }
 }

@@ -36,9 +36,14 @@ fn local(what: &str, path: &Path, error: &io::Error) -> Error {
 }
 
 /// Runs disk work on a blocking thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     match dfs_proto::machine::spawn_blocking(work).await {
         Ok(outcome) => outcome,
-        Err(error) => Err(Error::new(ErrorCode::Internal, format!("a disk task failed: {error}"))),
+        Err(error) => Err(Error::new(
+            ErrorCode::Internal,
+            format!("a disk task failed: {error}"),
+        )),
     }
 }

@@ -61,15 +61,26 @@ impl Dfs {
             *asked.lock() = std::time::Instant::now();
             async move { metadata(channel).watch(request).await }
         };
-        let answer = cluster.call_until(Instant::from_std(deadline), &what, request, ask).await;
+        let answer = cluster
+            .call_until(Instant::from_std(deadline), &what, request, ask)
+            .await;
         let answer = answer.map_err(|failed| failed.error)?;
-        *cursor = WatchCursor { epoch: answer.epoch, number: answer.number };
+        *cursor = WatchCursor {
+            epoch: answer.epoch,
+            number: answer.number,
+        };
         let asked = *asked.lock();
         Ok(Changes {
             is_reset: answer.reset,
-            entries: answer.entries.into_iter().map(|entry| (InodeId(entry.parent), entry.name.to_vec())).collect(),
+            entries: answer
+                .entries
+                .into_iter()
+                .map(|entry| (InodeId(entry.parent), entry.name.to_vec()))
+                .collect(),
             inodes: answer.inodes.into_iter().map(InodeId).collect(),
-            as_of: answer.complete.then(|| asked + Duration::from_micros(answer.as_of_us)),
+            as_of: answer
+                .complete
+                .then(|| asked + Duration::from_micros(answer.as_of_us)),
         })
     }
 }

@@ -111,9 +111,24 @@ pub(crate) struct Start {
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, cluster_chunk_size: u32, start: Start) -> Self {
-        let (mut chunk_size, mut size, mut slots, mut pin) = (cluster_chunk_size, 0, Slots::default(), None);
-        if let Some((Layout::Replicated { size: s, chunk_size: c, chunks, .. }, base)) = start.base {
-            (chunk_size, size, slots, pin) = (c, s, Slots::from_stored(chunks), Some(base));
+        let mut chunk_size = cluster_chunk_size;
+        let mut size = 0;
+        let mut slots = Slots::default();
+        let mut pin = None;
+        if let Some((
+            Layout::Replicated {
+                size: s,
+                chunk_size: c,
+                chunks,
+                ..
+            },
+            base,
+        )) = start.base
+        {
+            chunk_size = c;
+            size = s;
+            slots = Slots::from_stored(chunks);
+            pin = Some(base);
         }
         let known = start.attr.file_id.filter(|_| start.published);
         let pin = pin.or_else(|| known.map(|published| shared.cluster.sessions.pin(published)));
@@ -174,7 +189,12 @@ impl Writer {
         self.write_locked(state, self.size(), data).await
     }
 
-    async fn write_locked(&self, mut state: MutexGuard<'_, State>, offset: u64, data: &[u8]) -> Result<(), Error> {
+    async fn write_locked(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), Error> {
         let core = &self.core;
         let end = core.check_size(offset.checked_add(data.len() as u64))?;
         if data.is_empty() {
@@ -183,13 +203,17 @@ impl Writer {
         core.dirty.store(true, Ordering::Release);
         core.shared.writers.note_use(core);
         state.slots.reap();
-        let (mut at, mut rest) = (offset, data);
+        let mut at = offset;
+        let mut rest = data;
         while !rest.is_empty() {
-            let (index, within) = (at / core.chunk_size, at % core.chunk_size);
+            let index = at / core.chunk_size;
+            let within = at % core.chunk_size;
             let room = usize::try_from(core.chunk_size - within).expect("chunks are small");
             let (piece, behind) = rest.split_at(rest.len().min(room));
             let within = usize::try_from(within).expect("chunks are small");
-            core.fill(&mut state, index, within, piece).await.map_err(|error| core.fail(error))?;
+            core.fill(&mut state, index, within, piece)
+                .await
+                .map_err(|error| core.fail(error))?;
             at += piece.len() as u64;
             rest = behind;
         }
@@ -219,7 +243,9 @@ impl Writer {
             return Ok(());
         }
         core.dirty.store(true, Ordering::Release);
-        core.cut(&mut state, size).await.map_err(|error| core.fail(error))
+        core.cut(&mut state, size)
+            .await
+            .map_err(|error| core.fail(error))
     }
 
     /// Takes over content of a published version without transferring it: both files then refer to the same chunks.
@@ -229,8 +255,16 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Writer::write_at`].
-    pub async fn share_from(&self, from: &Reader, from_offset: u64, offset: u64, len: u64) -> Result<u64, Error> {
-        self.core.share(from.layout(), from_offset, offset, len).await
+    pub async fn share_from(
+        &self,
+        from: &Reader,
+        from_offset: u64,
+        offset: u64,
+        len: u64,
+    ) -> Result<u64, Error> {
+        self.core
+            .share(from.layout(), from_offset, offset, len)
+            .await
     }
 
     /// Fills `len` bytes from `offset` with zeros. Chunks that lie completely in the range take no space any more. The
@@ -345,7 +379,9 @@ impl Writer {
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
     ) -> Result<Option<Attr>, Error> {
-        self.core.save(Occasion::Regular, current, set, is_wanted).await
+        self.core
+            .save(Occasion::Regular, current, set, is_wanted)
+            .await
     }
 
     /// Like [`Writer::save`], before another process takes over and while nobody writes: it is also tried soon after a
@@ -353,7 +389,11 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Writer::save`].
-    pub async fn save_last(&self, current: Option<FileId>, set: SetAttr) -> Result<Option<Attr>, Error> {
+    pub async fn save_last(
+        &self,
+        current: Option<FileId>,
+        set: SetAttr,
+    ) -> Result<Option<Attr>, Error> {
         self.core.save(Occasion::Last, current, set, || true).await
     }
 
@@ -390,7 +430,12 @@ impl Writer {
     /// was never published disappears.
     pub async fn abort(&self) {
         let mut state = self.core.state.lock().await;
-        let stale = || Error::new(ErrorCode::Stale, format!("writing inode {}: the writer was aborted", self.core.ino));
+        let stale = || {
+            Error::new(
+                ErrorCode::Stale,
+                format!("writing inode {}: the writer was aborted", self.core.ino),
+            )
+        };
         self.core.failed.get_or_init(stale);
         self.core.dirty.store(false, Ordering::Release);
         state.slots = Slots::default();
@@ -402,7 +447,9 @@ impl State {
     /// Notes that version `made` was published if `pending` has made it. Answers to earlier publications may be lost.
     fn count_publication(&mut self, pending: FileId, made: FileId) -> bool {
         let numbers = self.publications..self.publications + LOST_ANSWERS_MAX;
-        let number = numbers.into_iter().find(|number| pending.publication(*number) == made);
+        let number = numbers
+            .into_iter()
+            .find(|number| pending.publication(*number) == made);
         self.publications = number.map_or(self.publications, |number| number + 1);
         number.is_some()
     }
@@ -420,8 +467,10 @@ impl Core {
     fn check(&self) -> Result<(), Error> {
         if self.session.is_lost() {
             self.failed.get_or_init(|| {
-                let message =
-                    format!("writing inode {}: the session has ended, its unpublished bytes are lost", self.ino);
+                let message = format!(
+                    "writing inode {}: the session has ended, its unpublished bytes are lost",
+                    self.ino
+                );
                 Error::new(ErrorCode::Io, message)
             });
         }
@@ -430,14 +479,21 @@ impl Core {
 
     /// Makes the writer fail; the first error is kept.
     fn fail(&self, error: Error) -> Error {
-        self.failed.get_or_init(|| error.context(&format!("writing inode {}", self.ino))).clone()
+        self.failed
+            .get_or_init(|| error.context(&format!("writing inode {}", self.ino)))
+            .clone()
     }
 
     fn check_size(&self, size: Option<u64>) -> Result<u64, Error> {
-        let fits = |size: &u64| chunk_count(*size, u32::try_from(self.chunk_size).unwrap_or(u32::MAX)) <= CHUNKS_MAX;
+        let fits = |size: &u64| {
+            chunk_count(*size, u32::try_from(self.chunk_size).unwrap_or(u32::MAX)) <= CHUNKS_MAX
+        };
         size.filter(fits).ok_or_else(|| {
             let limit = CHUNKS_MAX * self.chunk_size;
-            Error::new(ErrorCode::TooLarge, format!("inode {}: a file has at most {limit} bytes", self.ino))
+            Error::new(
+                ErrorCode::TooLarge,
+                format!("inode {}: a file has at most {limit} bytes", self.ino),
+            )
         })
     }
 }

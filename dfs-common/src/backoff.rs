@@ -20,7 +20,10 @@ pub struct Policy {
 impl Default for Policy {
     /// 100 ms to 5 s.
     fn default() -> Self {
-        Self { initial: Duration::from_millis(100), max: Duration::from_secs(5) }
+        Self {
+            initial: Duration::from_millis(100),
+            max: Duration::from_secs(5),
+        }
     }
 }
 
@@ -46,7 +49,11 @@ impl Backoff {
 
     /// The next delay, drawn with `rng`.
     pub fn next_delay<R: Rng + ?Sized>(&mut self, rng: &mut R) -> Duration {
-        let ceiling = self.policy.initial.saturating_mul(1 << self.attempt.min(20)).min(self.policy.max);
+        let ceiling = self
+            .policy
+            .initial
+            .saturating_mul(1 << self.attempt.min(20))
+            .min(self.policy.max);
         self.attempt = self.attempt.saturating_add(1);
         let floor = ceiling / 10;
         floor + (ceiling - floor).mul_f64(rng.random::<f64>())
@@ -61,13 +68,19 @@ mod tests {
 
     #[test]
     fn delays_grow_and_stay_within_bounds() {
-        let policy = Policy { initial: Duration::from_millis(100), max: Duration::from_secs(1) };
+        let policy = Policy {
+            initial: Duration::from_millis(100),
+            max: Duration::from_secs(1),
+        };
         let mut rng = StdRng::seed_from_u64(1);
         let mut backoff = Backoff::new(policy);
         for attempt in 0..100 {
             let delay = backoff.next_delay(&mut rng);
             let ceiling = (policy.initial * (1 << attempt.min(10))).min(policy.max);
-            assert!(delay <= ceiling && delay >= ceiling / 10, "attempt {attempt}: {delay:?}");
+            assert!(
+                delay <= ceiling && delay >= ceiling / 10,
+                "attempt {attempt}: {delay:?}"
+            );
         }
     }
 }

@@ -79,7 +79,11 @@ pub struct Checked<T> {
 impl<T> Checked<T> {
     /// Counts from here on what is written to `inner`.
     pub fn new(inner: T) -> Self {
-        Self { inner, digest: Digest::new(CrcAlgorithm::Crc32Iscsi), length: 0 }
+        Self {
+            inner,
+            digest: Digest::new(CrcAlgorithm::Crc32Iscsi),
+            length: 0,
+        }
     }
 
     /// The number of bytes so far (u64) and their CRC32C (u32).
@@ -126,11 +130,19 @@ impl<W: Write> Write for Checked<W> {
 ///
 /// # Errors
 /// Those of the sink and of `state`.
-pub fn write<W: Write>(sink: W, head: &Head, state: impl FnOnce(&mut Checked<W>) -> io::Result<()>) -> io::Result<()> {
+pub fn write<W: Write>(
+    sink: W,
+    head: &Head,
+    state: impl FnOnce(&mut Checked<W>) -> io::Result<()>,
+) -> io::Result<()> {
     let mut out = Checked::new(sink);
     let head = toml::to_string(head).map_err(io::Error::other)?;
     out.write_all(MAGIC)?;
-    out.write_all(&u32::try_from(head.len()).map_err(io::Error::other)?.to_le_bytes())?;
+    out.write_all(
+        &u32::try_from(head.len())
+            .map_err(io::Error::other)?
+            .to_le_bytes(),
+    )?;
     out.write_all(head.as_bytes())?;
     state(&mut out)?;
     out.finish()?.flush()
@@ -191,7 +203,9 @@ fn read_head(source: &mut impl Read, seen: &mut Checked<io::Sink>) -> Result<Hea
     }
     let mut text = vec![0; u32::from_le_bytes(length) as usize];
     source.read_exact(&mut text).map_err(early)?;
-    [&magic[..], &length, &text].into_iter().for_each(|bytes| seen.note(bytes));
+    [&magic[..], &length, &text]
+        .into_iter()
+        .for_each(|bytes| seen.note(bytes));
     let text = String::from_utf8(text).map_err(|e| BackupError::Head(e.to_string()))?;
     toml::from_str(&text).map_err(|e| BackupError::Head(e.message().to_owned()))
 }
@@ -246,7 +260,10 @@ mod tests {
             assert!(verify(&bad[..]).is_err(), "byte {at}");
             assert!(verify(&bytes[..at]).is_err(), "cut at {at}");
         }
-        assert!(matches!(verify(&b"something else"[..]), Err(BackupError::Foreign)));
+        assert!(matches!(
+            verify(&b"something else"[..]),
+            Err(BackupError::Foreign)
+        ));
         let longer: Vec<u8> = bytes.iter().copied().chain([0]).collect();
         assert!(verify(&longer[..]).is_err());
     }

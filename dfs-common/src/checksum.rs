@@ -107,7 +107,12 @@ impl BlockVerifier {
     /// A verifier for bytes that start at a block boundary.
     #[must_use]
     pub fn new(expected: Vec<u32>) -> Self {
-        Self { expected, block: 0, filled: 0, digest: CrcDigest::new(CrcAlgorithm::Crc32Iscsi) }
+        Self {
+            expected,
+            block: 0,
+            filled: 0,
+            digest: CrcDigest::new(CrcAlgorithm::Crc32Iscsi),
+        }
     }
 
     /// Checks the next piece.
@@ -140,7 +145,11 @@ impl BlockVerifier {
             self.close_block()?;
         }
         match self.expected.get(self.block) {
-            Some(expected) => Err(BlockMismatch { block: self.block, expected: *expected, found: 0 }),
+            Some(expected) => Err(BlockMismatch {
+                block: self.block,
+                expected: *expected,
+                found: 0,
+            }),
             None => Ok(()),
         }
     }
@@ -157,8 +166,16 @@ impl BlockVerifier {
         self.block += 1;
         match self.expected.get(block) {
             Some(expected) if *expected == found => Ok(()),
-            Some(expected) => Err(BlockMismatch { block, expected: *expected, found }),
-            None => Err(BlockMismatch { block, expected: 0, found }),
+            Some(expected) => Err(BlockMismatch {
+                block,
+                expected: *expected,
+                found,
+            }),
+            None => Err(BlockMismatch {
+                block,
+                expected: 0,
+                found,
+            }),
         }
     }
 }
@@ -208,7 +225,9 @@ mod tests {
     fn too_few_and_too_many_bytes_are_found() {
         let bytes = vec![1u8; BLOCK_BYTES + 10];
         let mut short = BlockVerifier::new(block_crcs(&bytes));
-        short.update(&bytes[..BLOCK_BYTES]).expect("the first block is whole");
+        short
+            .update(&bytes[..BLOCK_BYTES])
+            .expect("the first block is whole");
         assert!(short.finish().is_err());
         let mut long = BlockVerifier::new(block_crcs(&bytes[..BLOCK_BYTES]));
         assert!(long.update(&bytes).and_then(|()| long.finish()).is_err());

@@ -69,7 +69,10 @@ pub enum ConfigFileError {
 /// # Errors
 /// The configuration file cannot be used. Errors in flags, environment values and file values have the usual message of
 /// clap, which names the option.
-pub fn parse(command: Command, args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, ParseError> {
+pub fn parse(
+    command: Command,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<ArgMatches, ParseError> {
     let args: Vec<OsString> = args.into_iter().collect();
     let command = match config_path(&command, &args) {
         Some(path) => with_file(command, &path)?,
@@ -116,24 +119,50 @@ fn config_path(command: &Command, args: &[OsString]) -> Option<PathBuf> {
             return Some(PathBuf::from(path));
         }
     }
-    let env = command.get_arguments().find(|arg| arg.get_id() == "config")?.get_env()?;
+    let env = command
+        .get_arguments()
+        .find(|arg| arg.get_id() == "config")?
+        .get_env()?;
     std::env::var_os(env).map(PathBuf::from)
 }
 
 fn with_file(command: Command, path: &Path) -> Result<Command, ConfigFileError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigFileError::Read { path: path.into(), source })?;
-    let table: toml::Table =
-        toml::from_str(&text).map_err(|source| ConfigFileError::Parse { path: path.into(), source: source.into() })?;
-    table.into_iter().try_fold(command, |command, (key, value)| set_default(command, path, key, value))
+    let text = fs::read_to_string(path).map_err(|source| ConfigFileError::Read {
+        path: path.into(),
+        source,
+    })?;
+    let table: toml::Table = toml::from_str(&text).map_err(|source| ConfigFileError::Parse {
+        path: path.into(),
+        source: source.into(),
+    })?;
+    table
+        .into_iter()
+        .try_fold(command, |command, (key, value)| {
+            set_default(command, path, key, value)
+        })
 }
 
-fn set_default(command: Command, path: &Path, key: String, value: toml::Value) -> Result<Command, ConfigFileError> {
-    let option = command
-        .get_arguments()
-        .find(|arg| arg.get_long().is_some_and(|long| long == key.replace('_', "-")) && arg.get_id() != "config");
+fn set_default(
+    command: Command,
+    path: &Path,
+    key: String,
+    value: toml::Value,
+) -> Result<Command, ConfigFileError> {
+    let option = command.get_arguments().find(|arg| {
+        arg.get_long()
+            .is_some_and(|long| long == key.replace('_', "-"))
+            && arg.get_id() != "config"
+    });
     let Some(option) = option else {
-        let known: Vec<_> = command.get_arguments().filter_map(|arg| arg.get_long()).collect();
-        return Err(ConfigFileError::UnknownKey { path: path.into(), key, known: known.join(", ") });
+        let known: Vec<_> = command
+            .get_arguments()
+            .filter_map(|arg| arg.get_long())
+            .collect();
+        return Err(ConfigFileError::UnknownKey {
+            path: path.into(),
+            key,
+            known: known.join(", "),
+        });
     };
     let id = option.get_id().clone();
     let texts = match value {
@@ -145,11 +174,17 @@ fn set_default(command: Command, path: &Path, key: String, value: toml::Value) -
             .into_iter()
             .map(|item| match item {
                 toml::Value::String(text) => Ok(text),
-                _ => Err(ConfigFileError::BadType { path: path.into(), key: key.clone() }),
+                _ => Err(ConfigFileError::BadType {
+                    path: path.into(),
+                    key: key.clone(),
+                }),
             })
             .collect::<Result<_, _>>()?,
         toml::Value::Datetime(_) | toml::Value::Table(_) => {
-            return Err(ConfigFileError::BadType { path: path.into(), key });
+            return Err(ConfigFileError::BadType {
+                path: path.into(),
+                key,
+            });
         }
     };
     // A required option may be given in the file.
@@ -167,7 +202,12 @@ mod tests {
         Command::new("x")
             .arg(Arg::new("config").long("config"))
             .arg(Arg::new("node_name").long("node-name").required(true))
-            .arg(Arg::new("heartbeat").long("heartbeat").default_value("3s").value_parser(value_parser!(Span)))
+            .arg(
+                Arg::new("heartbeat")
+                    .long("heartbeat")
+                    .default_value("3s")
+                    .value_parser(value_parser!(Span)),
+            )
             .arg(Arg::new("peers").long("peers").value_delimiter(','))
     }
 
@@ -182,12 +222,29 @@ mod tests {
 
     #[test]
     fn file_beats_default_and_flag_beats_file() {
-        let m = run("node_name = \"a\"\nheartbeat = \"5s\"\npeers = [\"p\", \"q\"]", &[]).expect("good");
-        assert_eq!(m.get_one::<String>("node_name").map(String::as_str), Some("a"));
-        assert_eq!(m.get_one::<Span>("heartbeat").map(ToString::to_string), Some("5s".into()));
+        let m = run(
+            "node_name = \"a\"\nheartbeat = \"5s\"\npeers = [\"p\", \"q\"]",
+            &[],
+        )
+        .expect("good");
+        assert_eq!(
+            m.get_one::<String>("node_name").map(String::as_str),
+            Some("a")
+        );
+        assert_eq!(
+            m.get_one::<Span>("heartbeat").map(ToString::to_string),
+            Some("5s".into())
+        );
         assert_eq!(m.get_many::<String>("peers").map(|p| p.count()), Some(2));
-        let m = run("node_name = \"a\"\nheartbeat = \"5s\"", &["--heartbeat", "7s"]).expect("good");
-        assert_eq!(m.get_one::<Span>("heartbeat").map(ToString::to_string), Some("7s".into()));
+        let m = run(
+            "node_name = \"a\"\nheartbeat = \"5s\"",
+            &["--heartbeat", "7s"],
+        )
+        .expect("good");
+        assert_eq!(
+            m.get_one::<Span>("heartbeat").map(ToString::to_string),
+            Some("7s".into())
+        );
     }
 
     #[test]
@@ -195,6 +252,9 @@ mod tests {
         let unknown = run("node_nam = \"a\"", &[]).expect_err("unknown key");
         assert!(unknown.to_string().contains("node_nam"), "{unknown}");
         let bad = run("node_name = \"a\"\nheartbeat = \"soon\"", &[]).expect_err("bad value");
-        assert!(bad.to_string().contains("soon") && bad.to_string().contains("heartbeat"), "{bad}");
+        assert!(
+            bad.to_string().contains("soon") && bad.to_string().contains("heartbeat"),
+            "{bad}"
+        );
     }
 }

@@ -203,7 +203,11 @@ pub struct Armed {
 impl fmt::Display for Armed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { point, pass } = self;
-        write!(f, "{VARIABLE} is set: this process kills itself at pass {pass} of {}", point.name())
+        write!(
+            f,
+            "{VARIABLE} is set: this process kills itself at pass {pass} of {}",
+            point.name()
+        )
     }
 }
 
@@ -211,7 +215,10 @@ impl fmt::Display for Armed {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ArmError {
     /// There is no such point.
-    #[error("{VARIABLE}: there is no crash point {name:?}; known are {}; unset it for normal work", known())]
+    #[error(
+        "{VARIABLE}: there is no crash point {name:?}; known are {}; unset it for normal work",
+        known()
+    )]
     Unknown {
         /// The name that was given.
         name: String,
@@ -227,7 +234,11 @@ pub enum ArmError {
 }
 
 fn known() -> String {
-    Point::ALL.iter().map(|point| point.name()).collect::<Vec<_>>().join(", ")
+    Point::ALL
+        .iter()
+        .map(|point| point.name())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Arms the point that the environment names, if there is one. To be called once, by `main`, which logs the result as a
@@ -236,7 +247,10 @@ fn known() -> String {
 /// # Errors
 /// The point is unknown, or its number is invalid.
 pub fn arm() -> Result<Option<Armed>, ArmError> {
-    let armed = env::var_os(VARIABLE).filter(|text| !text.is_empty()).map(parse).transpose()?;
+    let armed = env::var_os(VARIABLE)
+        .filter(|text| !text.is_empty())
+        .map(parse)
+        .transpose()?;
     if let Some(Armed { point, pass }) = armed {
         LEFT.store(pass, Ordering::Relaxed);
         ARMED.store(point as u16 + 1, Ordering::Relaxed);
@@ -247,10 +261,17 @@ pub fn arm() -> Result<Option<Armed>, ArmError> {
 fn parse(text: OsString) -> Result<Armed, ArmError> {
     let text = text.to_string_lossy();
     let (name, count) = text.split_once(':').unwrap_or((&text, "1"));
-    let point = Point::ALL.iter().copied().find(|point| point.name() == name);
-    let point = point.ok_or_else(|| ArmError::Unknown { name: name.to_owned() })?;
+    let point = Point::ALL
+        .iter()
+        .copied()
+        .find(|point| point.name() == name);
+    let point = point.ok_or_else(|| ArmError::Unknown {
+        name: name.to_owned(),
+    })?;
     let pass = count.parse().ok().filter(|pass| *pass > 0);
-    let pass = pass.ok_or_else(|| ArmError::Count { count: count.to_owned() })?;
+    let pass = pass.ok_or_else(|| ArmError::Count {
+        count: count.to_owned(),
+    })?;
     Ok(Armed { point, pass })
 }
 
@@ -269,7 +290,11 @@ fn pass(point: Point) {
         return;
     }
     // Standard error may be closed, but dying matters more.
-    drop(writeln!(io::stderr(), "crash point {}: this process kills itself", point.name()));
+    drop(writeln!(
+        io::stderr(),
+        "crash point {}: this process kills itself",
+        point.name()
+    ));
     // SAFETY: a plain system call on our own process, which touches no memory.
     unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
     // The signal ends all threads, this one included, but it may take a moment.
@@ -285,19 +310,31 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Result<(&'static str, u64), String> {
-        parse(text.into()).map(|armed| (armed.point.name(), armed.pass)).map_err(|error| error.to_string())
+        parse(text.into())
+            .map(|armed| (armed.point.name(), armed.pass))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn a_name_with_or_without_a_number_is_a_point() {
         assert_eq!(parsed("chunk-renamed"), Ok(("chunk-renamed", 1)));
         assert_eq!(parsed("chunk-renamed:7"), Ok(("chunk-renamed", 7)));
-        for text in ["chunk-renamed:0", "chunk-renamed:", "chunk-renamed:-1", "chunk-renamed:1:2"] {
-            assert!(parsed(text).is_err_and(|error| error.contains("no number of passes")), "{text}");
+        for text in [
+            "chunk-renamed:0",
+            "chunk-renamed:",
+            "chunk-renamed:-1",
+            "chunk-renamed:1:2",
+        ] {
+            assert!(
+                parsed(text).is_err_and(|error| error.contains("no number of passes")),
+                "{text}"
+            );
         }
         let error = parsed("chunk-renmaed").expect_err("a slip");
         assert!(
-            error.contains("chunk-renmaed") && error.contains("chunk-renamed") && error.contains("unset"),
+            error.contains("chunk-renmaed")
+                && error.contains("chunk-renamed")
+                && error.contains("unset"),
             "{error}"
         );
     }
@@ -332,11 +369,22 @@ mod tests {
     fn the_process_is_killed_at_the_pass_that_was_asked_for() {
         let me = env::current_exe().expect("known");
         let mut child = Command::new(me);
-        child.args(["--ignored", "--exact", "--nocapture", "crash::tests::dies_at_its_third_pass"]);
-        let output = child.env(VARIABLE, "chunk-renamed:3").output().expect("runs");
+        child.args([
+            "--ignored",
+            "--exact",
+            "--nocapture",
+            "crash::tests::dies_at_its_third_pass",
+        ]);
+        let output = child
+            .env(VARIABLE, "chunk-renamed:3")
+            .output()
+            .expect("runs");
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{output:?}");
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(said.contains("pass 3"), "{said}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("crash point chunk-renamed"), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("crash point chunk-renamed"),
+            "{output:?}"
+        );
     }
 }

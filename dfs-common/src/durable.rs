@@ -90,7 +90,10 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 /// Whether `error` means that there is no space: on the disk, or in the quota of this process's user or of the directory.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Bytes that can still be written to the file system of `dir`. Not every quota is taken into account.
@@ -122,7 +125,9 @@ pub fn create_dir_all(dir: &Path) -> io::Result<()> {
             Err(e)
                 if matches!(
                     e.kind(),
-                    io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::InvalidInput
+                    io::ErrorKind::PermissionDenied
+                        | io::ErrorKind::ReadOnlyFilesystem
+                        | io::ErrorKind::InvalidInput
                 ) =>
             {
                 Ok(())
@@ -178,7 +183,12 @@ fn locks() -> MutexGuard<'static, Vec<(PathBuf, Weak<File>)>> {
 /// # Errors
 /// The lock file cannot be created.
 pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
-    let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(dir.join("LOCK"))?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(dir.join("LOCK"))?;
     if !file.try_lock_exclusive()? {
         return Ok(None);
     }
@@ -196,9 +206,13 @@ pub fn lock_dir(dir: &Path) -> io::Result<Option<DirLock>> {
 /// # Errors
 /// The lock is still there.
 pub fn unlock_dir(dir: &Path) -> io::Result<()> {
-    let held: Vec<_> =
-        locks().iter().filter(|(locked, _)| locked == dir).filter_map(|(_, file)| file.upgrade()).collect();
-    held.iter().try_for_each(|file| fs4::fs_std::FileExt::unlock(&**file))
+    let held: Vec<_> = locks()
+        .iter()
+        .filter(|(locked, _)| locked == dir)
+        .filter_map(|(_, file)| file.upgrade())
+        .collect();
+    held.iter()
+        .try_for_each(|file| fs4::fs_std::FileExt::unlock(&**file))
 }
 
 #[cfg(test)]
@@ -213,7 +227,12 @@ mod tests {
         write_file(&path, b"one").expect("write");
         write_file(&path, b"two").expect("write");
         assert_eq!(fs::read(&path).expect("read"), b"two");
-        assert_eq!(fs::read_dir(path.parent().expect("has one")).expect("list").count(), 1);
+        assert_eq!(
+            fs::read_dir(path.parent().expect("has one"))
+                .expect("list")
+                .count(),
+            1
+        );
     }
 
     #[test]
@@ -230,7 +249,9 @@ mod tests {
         drop(first);
         let hung = lock_dir(dir.path()).expect("lock").expect("free");
         unlock_dir(dir.path()).expect("unlock");
-        let next = lock_dir(dir.path()).expect("lock").expect("free, although the other one was not dropped");
+        let next = lock_dir(dir.path())
+            .expect("lock")
+            .expect("free, although the other one was not dropped");
         drop(hung);
         assert!(lock_dir(dir.path()).expect("lock").is_none());
         drop(next);

@@ -30,7 +30,12 @@ pub struct ChunkRef {
 
 impl ChunkRef {
     /// A slot of a sparse file that was never written: it is not stored anywhere and reads as zeros.
-    pub const HOLE: Self = Self { id: ChunkId([0; 32]), length: 0, sha256: [0; 32], replicas: SmallVec::new_const() };
+    pub const HOLE: Self = Self {
+        id: ChunkId([0; 32]),
+        length: 0,
+        sha256: [0; 32],
+        replicas: SmallVec::new_const(),
+    };
 
     /// Whether this is a hole.
     #[must_use]

@@ -64,7 +64,11 @@ impl Ledger {
         }
         // SAFETY: memfd_create(2) has just created the descriptor, and nobody else owns it.
         let file = File::from(unsafe { OwnedFd::from_raw_fd(descriptor) });
-        Ok(Arc::new(Self { file, places: Mutex::default(), is_foreign: AtomicBool::new(false) }))
+        Ok(Arc::new(Self {
+            file,
+            places: Mutex::default(),
+            is_foreign: AtomicBool::new(false),
+        }))
     }
 
     /// Opens a ledger that another process has left, and returns its records. Until [`Ledger::take_over`] every record
@@ -80,13 +84,23 @@ impl Ledger {
         }
         let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, 0)?;
-        let ledger = Arc::new(Self { file, places: Mutex::default(), is_foreign: AtomicBool::new(true) });
+        let ledger = Arc::new(Self {
+            file,
+            places: Mutex::default(),
+            is_foreign: AtomicBool::new(true),
+        });
         let mut found = Vec::new();
         for (place, record) in bytes.as_chunks::<RECORD_BYTES>().0.iter().enumerate() {
             let place = place as u64;
             match record[0] {
                 0 => ledger.places().free.push(place),
-                _ => found.push((Entry { ledger: Arc::clone(&ledger), place }, *record)),
+                _ => found.push((
+                    Entry {
+                        ledger: Arc::clone(&ledger),
+                        place,
+                    },
+                    *record,
+                )),
             }
             ledger.places().end = place + 1;
         }
@@ -121,7 +135,10 @@ impl Ledger {
             })
         };
         // If there is no memory, dropping the entry returns its place.
-        let entry = Entry { ledger: Arc::clone(self), place };
+        let entry = Entry {
+            ledger: Arc::clone(self),
+            place,
+        };
         entry.set(record)?;
         Ok(entry)
     }
@@ -133,7 +150,9 @@ impl Entry {
     /// # Errors
     /// There is no memory for it.
     pub fn set(&self, record: &Record) -> io::Result<()> {
-        self.ledger.file.write_all_at(record, self.place * RECORD_BYTES as u64)
+        self.ledger
+            .file
+            .write_all_at(record, self.place * RECORD_BYTES as u64)
     }
 }
 
@@ -143,7 +162,10 @@ impl Drop for Entry {
             return;
         }
         // Fails only beyond the end of a file that could not be extended, where there is nothing to clear.
-        let _ = self.ledger.file.write_all_at(&[0; RECORD_BYTES], self.place * RECORD_BYTES as u64);
+        let _ = self
+            .ledger
+            .file
+            .write_all_at(&[0; RECORD_BYTES], self.place * RECORD_BYTES as u64);
         self.ledger.places().free.push(self.place);
     }
 }
@@ -159,7 +181,12 @@ mod tests {
     }
 
     fn reopened(ledger: &Ledger) -> Vec<Record> {
-        let file = File::from(ledger.descriptor().try_clone_to_owned().expect("a descriptor"));
+        let file = File::from(
+            ledger
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        );
         // Without a takeover, all records stay.
         let (_, found) = Ledger::open(file).expect("whole");
         found.iter().map(|(_, record)| *record).collect()
@@ -175,7 +202,11 @@ mod tests {
         drop(first);
         assert_eq!(reopened(&ledger), [record(2, 20)]);
         let _third = ledger.put(&record(3, 30)).expect("memory");
-        assert_eq!(reopened(&ledger), [record(3, 30), record(2, 20)], "a place is used again");
+        assert_eq!(
+            reopened(&ledger),
+            [record(3, 30), record(2, 20)],
+            "a place is used again"
+        );
         drop(second);
     }
 
@@ -184,14 +215,23 @@ mod tests {
         let ledger = Ledger::new().expect("memory");
         let kept = ledger.put(&record(1, 1)).expect("memory");
         drop(ledger.put(&record(2, 2)).expect("memory"));
-        let (heir, found) =
-            Ledger::open(File::from(ledger.descriptor().try_clone_to_owned().expect("a descriptor"))).expect("whole");
+        let (heir, found) = Ledger::open(File::from(
+            ledger
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        ))
+        .expect("whole");
         assert_eq!(found.len(), 1);
         heir.take_over();
         let _new = heir.put(&record(3, 3)).expect("memory");
         assert_eq!(reopened(&ledger), [record(1, 1), record(3, 3)]);
         drop(found);
-        assert_eq!(reopened(&ledger), [record(3, 3)], "what was taken over goes");
+        assert_eq!(
+            reopened(&ledger),
+            [record(3, 3)],
+            "what was taken over goes"
+        );
         std::mem::forget(kept);
     }
 
@@ -199,7 +239,12 @@ mod tests {
     fn something_else_is_refused() {
         let ledger = Ledger::new().expect("memory");
         ledger.file.set_len(10).expect("memory");
-        let file = File::from(ledger.descriptor().try_clone_to_owned().expect("a descriptor"));
+        let file = File::from(
+            ledger
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        );
         assert!(Ledger::open(file).is_err_and(|error| error.to_string().contains("10 bytes")));
     }
 }

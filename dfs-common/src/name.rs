@@ -16,7 +16,11 @@ pub fn check(name: &[u8]) -> Result<(), ErrorCode> {
     if name.len() > NAME_MAX {
         return Err(ErrorCode::NameTooLong);
     }
-    if name.is_empty() || name == b"." || name == b".." || name.iter().any(|b| *b == 0 || *b == b'/') {
+    if name.is_empty()
+        || name == b"."
+        || name == b".."
+        || name.iter().any(|b| *b == 0 || *b == b'/')
+    {
         return Err(ErrorCode::InvalidArgument);
     }
     Ok(())
@@ -28,7 +32,10 @@ pub fn check(name: &[u8]) -> Result<(), ErrorCode> {
 /// # Errors
 /// As [`check`] for any component; `..` is refused.
 pub fn split(path: &[u8]) -> Result<Vec<&[u8]>, ErrorCode> {
-    let parts: Vec<_> = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
+    let parts: Vec<_> = path
+        .split(|b| *b == b'/')
+        .filter(|part| !part.is_empty() && *part != b".")
+        .collect();
     parts.iter().try_for_each(|part| check(part))?;
     Ok(parts)
 }

@@ -28,7 +28,9 @@ impl FromStr for ByteSize {
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
         let error = || ParseUnitError::Size(text.to_owned());
         let trimmed = text.trim();
-        let split = trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(trimmed.len());
+        let split = trimmed
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(trimmed.len());
         let (number, unit) = trimmed.split_at(split);
         let number: u64 = number.parse().map_err(|_| error())?;
         let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
@@ -68,7 +70,9 @@ impl FromStr for Span {
         if trimmed == "0" {
             return Ok(Self(Duration::ZERO));
         }
-        let split = trimmed.find(|c: char| !c.is_ascii_digit()).ok_or_else(error)?;
+        let split = trimmed
+            .find(|c: char| !c.is_ascii_digit())
+            .ok_or_else(error)?;
         let (number, unit) = trimmed.split_at(split);
         let number: u64 = number.parse().map_err(|_| error())?;
         let ms: u64 = match unit.trim() {
@@ -79,14 +83,22 @@ impl FromStr for Span {
             "d" => 86_400_000,
             _ => return Err(error()),
         };
-        number.checked_mul(ms).map(|ms| Self(Duration::from_millis(ms))).ok_or_else(error)
+        number
+            .checked_mul(ms)
+            .map(|ms| Self(Duration::from_millis(ms)))
+            .ok_or_else(error)
     }
 }
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis();
-        for (unit_ms, unit) in [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")] {
+        for (unit_ms, unit) in [
+            (86_400_000, "d"),
+            (3_600_000, "h"),
+            (60_000, "m"),
+            (1_000, "s"),
+        ] {
             if ms != 0 && ms.is_multiple_of(unit_ms) {
                 return write!(f, "{}{unit}", ms / unit_ms);
             }
@@ -101,17 +113,28 @@ impl fmt::Display for Span {
 #[must_use]
 pub fn utc(time_ns: i64) -> String {
     let seconds = time_ns.div_euclid(1_000_000_000);
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let days = seconds.div_euclid(86_400);
+    let second = seconds.rem_euclid(86_400);
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
+    let month = if month_from_march < 10 {
+        month_from_march + 3
+    } else {
+        month_from_march - 9
+    };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60)
+    format!(
+        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",
+        second / 3600,
+        second / 60 % 60,
+        second % 60
+    )
 }
 
 #[cfg(test)]

@@ -96,7 +96,12 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_LOG", value_name = "FILTER", default_value = "info", value_parser = check_filter)]
     pub(crate) log: String,
     /// Log format
-    #[arg(long, env = "DFS_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    #[arg(
+        long,
+        env = "DFS_LOG_FORMAT",
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
     pub(crate) log_format: LogFormat,
     /// Configuration file (TOML)
     #[arg(long, env = "DFS_CONFIG", value_name = "FILE")]
@@ -206,7 +211,9 @@ pub(crate) enum Mistake {
     #[error("mount option {0:?} {1}")]
     BadOption(String, &'static str),
     /// No cluster named.
-    #[error("no metadata node named: give host:port,... before the mount point, or set DFS_META_ADDRS")]
+    #[error(
+        "no metadata node named: give host:port,... before the mount point, or set DFS_META_ADDRS"
+    )]
     NoCluster,
     /// A part of the tree that is not named from its top.
     #[error("{0:?} is not a valid cluster path: use an absolute path without `..`")]
@@ -218,36 +225,53 @@ pub(crate) enum Mistake {
 
 impl Args {
     /// Parses a command line whose first argument is the program's name.
-    pub(crate) fn parse_from_args(args: impl IntoIterator<Item = OsString>) -> Result<Self, Mistake> {
+    pub(crate) fn parse_from_args(
+        args: impl IntoIterator<Item = OsString>,
+    ) -> Result<Self, Mistake> {
         let (mut args, options) = split_options(args.into_iter().collect());
         let mut flags = MountFlags::default();
         // Behind the other flags, so that mount options win; in front of a `--`.
-        let at = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+        let at = args
+            .iter()
+            .position(|arg| arg == "--")
+            .unwrap_or(args.len());
         let translated = translate(&options, &mut flags)?;
         args.splice(at..at, translated.into_iter().map(OsString::from));
         let mut matches = config::parse(Self::command(), args)?;
-        let mut parsed =
-            Self::from_arg_matches_mut(&mut matches).map_err(|error| Mistake::Parse(ParseError::Clap(error)))?;
+        let mut parsed = Self::from_arg_matches_mut(&mut matches)
+            .map_err(|error| Mistake::Parse(ParseError::Clap(error)))?;
         parsed.mount_flags = flags;
         // The processes that run in `/` need it too. It fails only for an empty path, which could not be read.
-        parsed.config = parsed.config.and_then(|path| std::path::absolute(path).ok());
+        parsed.config = parsed
+            .config
+            .and_then(|path| std::path::absolute(path).ok());
         if let [source, _] = parsed.places.as_slice() {
             let (meta, path) = split_source(source);
             parsed.subtree = names_of(path)?;
             // `:/path` takes the metadata nodes from --meta or the environment.
             if !meta.is_empty() {
-                parsed.client.meta = meta.split(',').map(|address| address.trim().to_owned()).collect();
+                parsed.client.meta = meta
+                    .split(',')
+                    .map(|address| address.trim().to_owned())
+                    .collect();
             }
             for address in &parsed.client.meta {
                 check_address(address)?;
             }
         }
-        if parsed.client.meta.is_empty() { Err(Mistake::NoCluster) } else { Ok(parsed) }
+        if parsed.client.meta.is_empty() {
+            Err(Mistake::NoCluster)
+        } else {
+            Ok(parsed)
+        }
     }
 
     /// Where to mount.
     pub(crate) fn mountpoint(&self) -> PathBuf {
-        self.places.last().map(PathBuf::from).expect("clap requires one")
+        self.places
+            .last()
+            .map(PathBuf::from)
+            .expect("clap requires one")
     }
 
     /// What stands in the first column of mount(8): as in fstab, so that it finds out that it is mounted already.
@@ -272,12 +296,22 @@ impl Args {
 
 /// `host:port,host:port:/path` as addresses and path. A path begins with a slash, which no address contains.
 fn split_source(source: &str) -> (&str, &str) {
-    source.find(":/").map_or((source, "/"), |at| (&source[..at], &source[at + 1..]))
+    source
+        .find(":/")
+        .map_or((source, "/"), |at| (&source[..at], &source[at + 1..]))
 }
 
 fn names_of(path: &str) -> Result<Vec<String>, Mistake> {
-    let names: Vec<_> = path.split('/').filter(|name| !name.is_empty() && *name != ".").map(str::to_owned).collect();
-    if names.iter().any(|name| name == "..") { Err(Mistake::BadSubtree(path.to_owned())) } else { Ok(names) }
+    let names: Vec<_> = path
+        .split('/')
+        .filter(|name| !name.is_empty() && *name != ".")
+        .map(str::to_owned)
+        .collect();
+    if names.iter().any(|name| name == "..") {
+        Err(Mistake::BadSubtree(path.to_owned()))
+    } else {
+        Ok(names)
+    }
 }
 
 /// Checks a log filter here already: a serving process continues without a log if it cannot start one.
@@ -287,14 +321,18 @@ fn check_filter(text: &str) -> Result<String, filter::ParseError> {
 
 fn check_address(address: &str) -> Result<(), Mistake> {
     dfs_proto::transport::check_address(address).map_err(|error| {
-        let error = Args::command().error(clap::error::ErrorKind::ValueValidation, format!("META: {error}"));
+        let error = Args::command().error(
+            clap::error::ErrorKind::ValueValidation,
+            format!("META: {error}"),
+        );
         Mistake::Parse(ParseError::Clap(error))
     })
 }
 
 /// Takes the values of every `-o` out of the arguments.
 pub(crate) fn split_options(args: Vec<OsString>) -> (Vec<OsString>, Vec<String>) {
-    let (mut rest, mut options) = (Vec::new(), Vec::new());
+    let mut rest = Vec::new();
+    let mut options = Vec::new();
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         match arg.to_str() {
@@ -302,12 +340,18 @@ pub(crate) fn split_options(args: Vec<OsString>) -> (Vec<OsString>, Vec<String>)
                 rest.push(arg);
                 rest.extend(args.by_ref());
             }
-            Some("-o") => options.extend(args.next().map(|value| value.to_string_lossy().into_owned())),
+            Some("-o") => options.extend(
+                args.next()
+                    .map(|value| value.to_string_lossy().into_owned()),
+            ),
             Some(text) if text.starts_with("-o") => options.push(text[2..].to_owned()),
             Some(_) | None => rest.push(arg),
         }
     }
-    let options = options.iter().flat_map(|text| text.split(',')).filter(|option| !option.is_empty());
+    let options = options
+        .iter()
+        .flat_map(|text| text.split(','))
+        .filter(|option| !option.is_empty());
     (rest, options.map(str::to_owned).collect())
 }
 
@@ -334,7 +378,10 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             "timeout" => "deadline".to_owned(),
             _ => key.replace('_', "-"),
         };
-        let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(&long)) else {
+        let Some(arg) = command
+            .get_arguments()
+            .find(|arg| arg.get_long() == Some(&long))
+        else {
             return Err(Mistake::UnknownOption(option.clone()));
         };
         match (arg.get_action().takes_values(), value) {
@@ -412,7 +459,11 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Args, Mistake> {
-        Args::parse_from_args(std::iter::once("mount.dfs").chain(line.split(' ')).map(OsString::from))
+        Args::parse_from_args(
+            std::iter::once("mount.dfs")
+                .chain(line.split(' '))
+                .map(OsString::from),
+        )
     }
 
     fn message(line: &str) -> String {
@@ -432,27 +483,42 @@ mod tests {
             assert!(args.read_only && !args.foreground, "{line}");
             assert_eq!(args.cache, TimeOrNone(Duration::from_secs(5)), "{line}");
         }
-        assert!(!parse("a:1 /m -o ro,rw").expect("good").read_only, "the last one counts");
+        assert!(
+            !parse("a:1 /m -o ro,rw").expect("good").read_only,
+            "the last one counts"
+        );
     }
 
     #[test]
     fn every_flag_is_a_mount_option() {
         let args =
-            parse("a:1 /m --cache 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,cache=none -f").expect("good");
+            parse("a:1 /m --cache 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,cache=none -f")
+                .expect("good");
         assert_eq!(args.client.memory.0, 64 << 20);
         assert_eq!(args.client.deadline.0, Duration::from_secs(7));
         assert_eq!(args.client.read_ahead.0, 8 << 20);
         assert!(args.allow_other && args.foreground);
         assert_eq!(args.cache.0, Duration::ZERO, "mount options win");
         assert_eq!(args.killed, Killed::Keep);
-        assert_eq!(parse("a:1 /m -o killed=discard").expect("good").killed, Killed::Discard);
-        assert_eq!(parse("a:1 /m -o write_once").expect("good").killed, Killed::Discard);
+        assert_eq!(
+            parse("a:1 /m -o killed=discard").expect("good").killed,
+            Killed::Discard
+        );
+        assert_eq!(
+            parse("a:1 /m -o write_once").expect("good").killed,
+            Killed::Discard
+        );
     }
 
     #[test]
     fn flags_of_the_kernel() {
-        assert_eq!(parse("a:1 /m").expect("good").mount_flags, MountFlags::default());
-        let flags = parse("a:1 /m -o nodev,nosuid,noexec,noatime,nosymfollow,sync,remount").expect("good").mount_flags;
+        assert_eq!(
+            parse("a:1 /m").expect("good").mount_flags,
+            MountFlags::default()
+        );
+        let flags = parse("a:1 /m -o nodev,nosuid,noexec,noatime,nosymfollow,sync,remount")
+            .expect("good")
+            .mount_flags;
         let all = MountFlags {
             no_dev: true,
             no_suid: true,
@@ -463,29 +529,53 @@ mod tests {
             remount: true,
         };
         assert_eq!(flags, all);
-        let flags = parse("a:1 /m -o nodev,nosuid,noexec,sync,dev,suid,exec,async").expect("good").mount_flags;
-        assert_eq!(flags, MountFlags { no_dev: false, no_suid: false, ..MountFlags::default() }, "the last one counts");
+        let flags = parse("a:1 /m -o nodev,nosuid,noexec,sync,dev,suid,exec,async")
+            .expect("good")
+            .mount_flags;
+        assert_eq!(
+            flags,
+            MountFlags {
+                no_dev: false,
+                no_suid: false,
+                ..MountFlags::default()
+            },
+            "the last one counts"
+        );
     }
 
     #[test]
     fn a_mount_by_root_serves_all_and_one_by_a_user_its_user() {
         let rights = |line: &str, is_root| {
             let args = parse(line).expect(line);
-            (args.serves_others(is_root), args.checks_permissions(is_root))
+            (
+                args.serves_others(is_root),
+                args.checks_permissions(is_root),
+            )
         };
         assert_eq!(rights("a:1 /m", true), (true, true));
         assert_eq!(rights("a:1 /m -o noallow_other", true), (false, true));
-        assert_eq!(rights("a:1 /m -o noallow_other,allow_other", true), (true, true));
+        assert_eq!(
+            rights("a:1 /m -o noallow_other,allow_other", true),
+            (true, true)
+        );
         assert_eq!(rights("a:1 /m", false), (false, false));
         assert_eq!(rights("a:1 /m -o allow_other", false), (true, true));
-        assert_eq!(rights("a:1 /m -o default_permissions", false), (false, true));
+        assert_eq!(
+            rights("a:1 /m -o default_permissions", false),
+            (false, true)
+        );
     }
 
     #[test]
     fn a_part_of_the_tree_is_named_behind_the_addresses() {
         for (line, source, meta, subtree) in [
             ("a:1,b:2:/ /m", "a:1,b:2:/", &["a:1", "b:2"][..], &[][..]),
-            ("a:1:/x//y/./z/ /m", "a:1:/x//y/./z/", &["a:1"], &["x", "y", "z"]),
+            (
+                "a:1:/x//y/./z/ /m",
+                "a:1:/x//y/./z/",
+                &["a:1"],
+                &["x", "y", "z"],
+            ),
             ("[::1]:4001:/x /m", "[::1]:4001:/x", &["[::1]:4001"], &["x"]),
             ("--meta a:1 :/x /m", "a:1:/x", &["a:1"], &["x"]),
             ("--meta a:1 /m", "a:1", &["a:1"], &[]),
@@ -507,8 +597,12 @@ mod tests {
             std::fs::write(dir.path().join(name), text).expect("write");
             dir.path().join(name).display().to_string()
         };
-        let (first, second) = (file("a", "cache = \"7\""), file("b", "no configuration"));
-        for rest in [format!("--config {second} a:1 /m"), format!("a:1 /m -o config={second}")] {
+        let first = file("a", "cache = \"7\"");
+        let second = file("b", "no configuration");
+        for rest in [
+            format!("--config {second} a:1 /m"),
+            format!("a:1 /m -o config={second}"),
+        ] {
             let args = parse(&format!("--config={first} {rest}")).expect("the second is not read");
             assert_eq!(args.cache.0, Duration::from_secs(7), "{rest}");
         }
@@ -519,7 +613,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         std::fs::write(file.path(), "log = \"dfs_client=loud\"").expect("write");
         let refused = message(&format!("--config {} a:1 /m", file.path().display()));
-        assert!(refused.contains("--log") && refused.contains("dfs_client=loud"), "{refused}");
+        assert!(
+            refused.contains("--log") && refused.contains("dfs_client=loud"),
+            "{refused}"
+        );
     }
 
     #[test]

@@ -43,8 +43,15 @@ pub(crate) enum Role {
 impl Role {
     /// The role given by the environment.
     pub(crate) fn of_process() -> Self {
-        let place = || env::var_os(MOUNTPOINT_VARIABLE).map(PathBuf::from).unwrap_or_default();
-        match env::var_os(ROLE_VARIABLE).as_deref().and_then(OsStr::to_str) {
+        let place = || {
+            env::var_os(MOUNTPOINT_VARIABLE)
+                .map(PathBuf::from)
+                .unwrap_or_default()
+        };
+        match env::var_os(ROLE_VARIABLE)
+            .as_deref()
+            .and_then(OsStr::to_str)
+        {
             Some("supervisor") => Self::Supervisor(place()),
             Some("server") => Self::Server(place()),
             Some(_) | None => Self::Starter,
@@ -73,7 +80,9 @@ impl Report {
     /// Writes the report and closes standard output, which ends the message.
     fn say(self, words: &[u8]) -> io::Result<()> {
         // The reader may have been killed. The mount continues without it.
-        let _ = io::stdout().write_all(words).and_then(|()| io::stdout().flush());
+        let _ = io::stdout()
+            .write_all(words)
+            .and_then(|()| io::stdout().flush());
         leave_terminal()
     }
 }
@@ -83,10 +92,19 @@ impl Report {
 /// # Errors
 /// A system call fails.
 pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), String>> {
-    let mut command = command(Path::new(OWN_PROGRAM), "dfs-supervisor", "supervisor", mountpoint, &arguments(args)?);
+    let mut command = command(
+        Path::new(OWN_PROGRAM),
+        "dfs-supervisor",
+        "supervisor",
+        mountpoint,
+        &arguments(args)?,
+    );
     command.stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    let word = child.stdout.take().map_or_else(|| Err("it has no output".to_owned()), wait);
+    let word = child
+        .stdout
+        .take()
+        .map_or_else(|| Err("it has no output".to_owned()), wait);
     if word.is_err() {
         child.wait()?;
     }
@@ -104,10 +122,16 @@ fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsStri
     // one from the configuration file must not get any: after an upgrade the file may name another one. The status socket
     // stays in its directory, because `dfsctl mount upgrade` waits for the next process there.
     let log_file = args.log_file.as_deref().filter(|path| path.is_relative());
-    let paths = [("--run-dir=", args.run_dir.as_deref()), ("--log-file=", log_file)];
+    let paths = [
+        ("--run-dir=", args.run_dir.as_deref()),
+        ("--log-file=", log_file),
+    ];
     let (mut all, mut options) = config::split_options(all);
     let mut added = Vec::new();
-    for (flag, path) in paths.into_iter().filter_map(|(flag, path)| Some((flag, path?))) {
+    for (flag, path) in paths
+        .into_iter()
+        .filter_map(|(flag, path)| Some((flag, path?)))
+    {
         added.push(with_path(flag, &std::path::absolute(path)?));
         // A mount option would count more than the flag.
         options.retain(|option| !option.replace('_', "-").starts_with(&flag[2..]));
@@ -127,17 +151,38 @@ fn with_path(flag: &str, path: &Path) -> OsString {
 }
 
 /// The command that starts the serving process of the mount at `mountpoint`, with the configuration file `config`.
-pub(crate) fn server(program: &Path, config: Option<&Path>, mountpoint: &Path, arguments: &[OsString]) -> Command {
+pub(crate) fn server(
+    program: &Path,
+    config: Option<&Path>,
+    mountpoint: &Path,
+    arguments: &[OsString],
+) -> Command {
     // Of several configuration files, the first is read.
     let config = config.map(|path| with_path("--config=", path));
-    let arguments: Vec<OsString> = config.into_iter().chain(arguments.iter().cloned()).collect();
+    let arguments: Vec<OsString> = config
+        .into_iter()
+        .chain(arguments.iter().cloned())
+        .collect();
     command(program, "mount.dfs", "server", mountpoint, &arguments)
 }
 
-fn command(program: &Path, name: &str, role: &str, mountpoint: &Path, arguments: &[OsString]) -> Command {
+fn command(
+    program: &Path,
+    name: &str,
+    role: &str,
+    mountpoint: &Path,
+    arguments: &[OsString],
+) -> Command {
     let mut command = Command::new(program);
-    command.arg0(name).args(arguments).env(ROLE_VARIABLE, role).env(MOUNTPOINT_VARIABLE, mountpoint);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .arg0(name)
+        .args(arguments)
+        .env(ROLE_VARIABLE, role)
+        .env(MOUNTPOINT_VARIABLE, mountpoint);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     command
 }
 
@@ -154,7 +199,9 @@ fn wait(mut reading: impl Read) -> Result<(), String> {
         }
     }
     if said.is_empty() {
-        return Err("the mounting process ended without a message; run with -f to see its log".to_owned());
+        return Err(
+            "the mounting process ended without a message; run with -f to see its log".to_owned(),
+        );
     }
     Err(String::from_utf8_lossy(&said).into_owned())
 }
@@ -172,7 +219,10 @@ pub(crate) fn leave_session() -> io::Result<()> {
 
 /// Closes the terminal, and the pipe to the process that started this one.
 fn leave_terminal() -> io::Result<()> {
-    let null = OpenOptions::new().read(true).write(true).open("/dev/null")?;
+    let null = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/null")?;
     for standard in 0..=2 {
         // SAFETY: both are valid descriptors, and the standard ones are replaced on purpose.
         if unsafe { libc::dup2(null.as_raw_fd(), standard) } == -1 {
@@ -205,13 +255,25 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         let flags = |log_file: &str| {
             std::fs::write(file.path(), format!("log_file = {log_file:?}")).expect("write");
-            let line = ["mount.dfs", "--config", file.path().to_str().expect("text"), "a:1", "/m"];
+            let line = [
+                "mount.dfs",
+                "--config",
+                file.path().to_str().expect("text"),
+                "a:1",
+                "/m",
+            ];
             let args = Args::parse_from_args(line.map(OsString::from)).expect("good");
             assert_eq!(args.log_file.as_deref(), Some(Path::new(log_file)));
             let all = arguments(&args).expect("absolute paths");
-            all.iter().filter(|arg| arg.to_string_lossy().starts_with("--log-file=/")).count()
+            all.iter()
+                .filter(|arg| arg.to_string_lossy().starts_with("--log-file=/"))
+                .count()
         };
-        assert_eq!(flags("/var/log/m"), 0, "the next process reads the file again");
+        assert_eq!(
+            flags("/var/log/m"),
+            0,
+            "the next process reads the file again"
+        );
         assert_eq!(flags("m"), 1, "the next process runs in another directory");
     }
 
@@ -224,13 +286,18 @@ mod tests {
             "--run-dir x --log-file x a:1 /m -orun_dir=run,log_file=m.log,ro",
         ] {
             let parse = |args: &[OsString]| {
-                Args::parse_from_args([&["mount.dfs".into()][..], args].concat()).expect("good arguments")
+                Args::parse_from_args([&["mount.dfs".into()][..], args].concat())
+                    .expect("good arguments")
             };
             let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let next = parse(&with_absolute_paths(line.clone(), &parse(&line)).expect("absolute paths"));
+            let next =
+                parse(&with_absolute_paths(line.clone(), &parse(&line)).expect("absolute paths"));
             assert_eq!(next.log_file, Some(typed.join("m.log")), "{line:?}");
             assert_eq!(next.run_dir, Some(typed.join("run")), "{line:?}");
-            assert!(next.read_only && next.mountpoint() == Path::new("/m"), "{line:?}");
+            assert!(
+                next.read_only && next.mountpoint() == Path::new("/m"),
+                "{line:?}"
+            );
         }
     }
 

@@ -150,7 +150,9 @@ impl<B: Backend> Fs<B> {
 
     /// Whether the process of the thread `pid` has another writable descriptor of a file of this mount.
     fn holds_another(&self, pid: u32, ino: InodeId) -> bool {
-        self.device.get().is_some_and(|device| caller::holds_another(pid, *device, ino))
+        self.device
+            .get()
+            .is_some_and(|device| caller::holds_another(pid, *device, ino))
     }
 
     /// Versions published by this process.
@@ -178,14 +180,22 @@ impl<B: Backend> Fs<B> {
         pages.tell(attr.ino, attr.file_id.filter(|_| !has_writer));
         let is_passing = has_writer || pages.is_mixed(attr.ino, attr.file_id);
         drop(pages);
-        let ttl = if is_passing { Duration::ZERO } else { self.coherence.ttl(mark, &[attr.ino]) };
+        let ttl = if is_passing {
+            Duration::ZERO
+        } else {
+            self.coherence.ttl(mark, &[attr.ino])
+        };
         Found { attr, ttl }
     }
 
     /// The cluster's inode for a number of the kernel. The kernel's inode 1 is the root of the mount, which need not be
     /// the cluster's root.
     pub(crate) fn inode(&self, number: u64) -> InodeId {
-        if number == InodeId::ROOT.0 { self.options.root } else { InodeId(number) }
+        if number == InodeId::ROOT.0 {
+            self.options.root
+        } else {
+            InodeId(number)
+        }
     }
 
     pub(crate) fn coherence(&self) -> &Coherence {
@@ -196,7 +206,10 @@ impl<B: Backend> Fs<B> {
     fn reached(&self) -> Reached {
         let mut dirs = self.dirs.map(dir::DirStream::ino);
         dirs.push(self.options.root);
-        Reached { files: self.inodes.all(), dirs }
+        Reached {
+            files: self.inodes.all(),
+            dirs,
+        }
     }
 
     /// Ends the lease; returns whether there was one.
@@ -250,7 +263,12 @@ impl<B: Backend> Fs<B> {
 
     /// Runs `act`, which needs an unused name. If the name is taken by a file left behind by a failed creation, it
     /// waits for that to disappear and tries again.
-    async fn occupy<T, F>(&self, parent: InodeId, name: &[u8], act: impl Fn() -> F) -> Result<T, Error>
+    async fn occupy<T, F>(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        act: impl Fn() -> F,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Outcome<T>>,
     {
@@ -281,7 +299,10 @@ impl<B: Backend> Fs<B> {
         let mark = self.coherence.mark();
         let open = self.inodes.get(ino);
         let live_age_max = self.options.cache_ttl.min(Duration::from_secs(1));
-        let attr = match open.as_ref().and_then(|inode| inode.live_attr(live_age_max)) {
+        let attr = match open
+            .as_ref()
+            .and_then(|inode| inode.live_attr(live_age_max))
+        {
             Some(attr) => attr,
             None => match self.backend.getattr(ino).await.map_err(Error::from) {
                 Ok(attr) => {
@@ -291,10 +312,16 @@ impl<B: Backend> Fs<B> {
                     attr
                 }
                 Err(error) if error.is_not_found() => {
-                    if open.as_ref().is_some_and(|inode| inode.known_attr().is_none()) {
+                    if open
+                        .as_ref()
+                        .is_some_and(|inode| inode.known_attr().is_none())
+                    {
                         self.claim(ino).await;
                     }
-                    let attr = open.as_ref().and_then(|inode| inode.orphan_attr()).ok_or(error)?;
+                    let attr = open
+                        .as_ref()
+                        .and_then(|inode| inode.orphan_attr())
+                        .ok_or(error)?;
                     // Nobody else can change this inode any more. Without a cached size, the kernel would ask before each
                     // read.
                     let found = self.found(mark, attr);
@@ -321,17 +348,29 @@ impl<B: Backend> Fs<B> {
     async fn of_version(&self, mut found: Found, version: &Version<B::Reader>) -> Found {
         let ino = found.attr.ino;
         let inode = self.inodes.get(ino);
-        let appending = || inode.as_ref().and_then(|inode| Self::appending(inode, version));
-        if found.attr.size > version.size() && (found.attr.file_id != Some(version.id()) || appending().is_some()) {
+        let appending = || {
+            inode
+                .as_ref()
+                .and_then(|inode| Self::appending(inode, version))
+        };
+        if found.attr.size > version.size()
+            && (found.attr.file_id != Some(version.id()) || appending().is_some())
+        {
             self.make_way(&found.attr).await;
             // A version read around the page cache is not shared with other handles.
             self.follow(ino, version, found.attr.file_id).await;
         }
         // With a smaller size, the kernel would discard what a program has written through a memory mapping after the
         // end of this version.
-        let is_mapped = inode.as_ref().is_some_and(|inode| inode.mapped_writer().is_some());
+        let is_mapped = inode
+            .as_ref()
+            .is_some_and(|inode| inode.mapped_writer().is_some());
         let is_longer = is_mapped || appending().is_some();
-        let size = if is_longer { found.attr.size.max(version.size()) } else { version.size() };
+        let size = if is_longer {
+            found.attr.size.max(version.size())
+        } else {
+            version.size()
+        };
         if found.attr.size != size {
             self.pages.lock().tell(ino, None);
             found.attr.size = size;
@@ -354,7 +393,9 @@ impl<B: Backend> Fs<B> {
 
     /// Whether changed attributes of a file are published with its content, and need no call to the cluster before.
     pub(crate) fn postpones_attrs(&self, ino: InodeId) -> bool {
-        self.inodes.get(ino).is_some_and(|inode| inode.is_unpublished_writer())
+        self.inodes
+            .get(ino)
+            .is_some_and(|inode| inode.is_unpublished_writer())
     }
 
     /// Changes attributes and size. `handle` is set for ftruncate(2).
@@ -390,7 +431,10 @@ impl<B: Backend> Fs<B> {
             }
             Err(error) if error.is_not_found() => {
                 let attr = open.as_ref().and_then(|inode| inode.change_orphan(change));
-                Ok(Found { attr: attr.ok_or(error)?, ttl: Duration::ZERO })
+                Ok(Found {
+                    attr: attr.ok_or(error)?,
+                    ttl: Duration::ZERO,
+                })
             }
             Err(error) => Err(error),
         }
@@ -408,8 +452,12 @@ impl<B: Backend> Fs<B> {
         owner: (u32, u32),
     ) -> Result<Found, Error> {
         let mark = self.coherence.mark();
-        let attr =
-            self.occupy(parent, name, || self.backend.mkdir(parent, name, mode & 0o7777, owner.0, owner.1)).await?;
+        let attr = self
+            .occupy(parent, name, || {
+                self.backend
+                    .mkdir(parent, name, mode & 0o7777, owner.0, owner.1)
+            })
+            .await?;
         Ok(self.made(mark, parent, attr))
     }
 
@@ -421,14 +469,25 @@ impl<B: Backend> Fs<B> {
         owner: (u32, u32),
     ) -> Result<Found, Error> {
         let mark = self.coherence.mark();
-        let attr = self.occupy(parent, name, || self.backend.symlink(parent, name, target, owner.0, owner.1)).await?;
+        let attr = self
+            .occupy(parent, name, || {
+                self.backend.symlink(parent, name, target, owner.0, owner.1)
+            })
+            .await?;
         Ok(self.made(mark, parent, attr))
     }
 
     /// Creates a pipe, socket, device or empty file.
-    pub(crate) async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> Result<Found, Error> {
+    pub(crate) async fn mknod(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        node: NewNode,
+    ) -> Result<Found, Error> {
         let mark = self.coherence.mark();
-        let attr = self.occupy(parent, name, || self.backend.mknod(parent, name, node)).await?;
+        let attr = self
+            .occupy(parent, name, || self.backend.mknod(parent, name, node))
+            .await?;
         Ok(self.made(mark, parent, attr))
     }
 
@@ -439,9 +498,16 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Adds a hard link.
-    pub(crate) async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Result<Found, Error> {
+    pub(crate) async fn link(
+        &self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<Found, Error> {
         let mark = self.coherence.mark();
-        let attr = self.occupy(parent, name, || self.backend.link(ino, parent, name)).await?;
+        let attr = self
+            .occupy(parent, name, || self.backend.link(ino, parent, name))
+            .await?;
         // With several names, this mount no longer tracks which of them still exist.
         self.inodes.distrust();
         self.written.lock().settle(ino);
@@ -464,10 +530,14 @@ impl<B: Backend> Fs<B> {
                 Ok(()) => {}
                 // Another mount has removed the file, so later removals need not announce it again.
                 Err(error) if error.is_not_found() => inode.lost_name(true),
-                Err(error) => tracing::debug!(ino = inode.ino.0, %error, "cannot keep a file for its writer"),
+                Err(error) => {
+                    tracing::debug!(ino = inode.ino.0, %error, "cannot keep a file for its writer")
+                }
             }
         };
-        stream::iter(self.inodes.unheld()).for_each_concurrent(HOLDS_MAX, hold).await;
+        stream::iter(self.inodes.unheld())
+            .for_each_concurrent(HOLDS_MAX, hold)
+            .await;
     }
 
     pub(crate) async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
@@ -504,7 +574,10 @@ impl<B: Backend> Fs<B> {
             self.hold_written().await;
             cancellation::check()?;
         }
-        self.occupy(to.0, to.1, || self.backend.rename(from.0, from.1, to.0, to.1, flags)).await?;
+        self.occupy(to.0, to.1, || {
+            self.backend.rename(from.0, from.1, to.0, to.1, flags)
+        })
+        .await?;
         for (dir, name) in [from, to] {
             self.coherence.changed_here(dir);
             self.unsee(dir, name);

@@ -26,10 +26,10 @@ use std::{
 use dfs_client::{NewNode, RenameFlags, Seek};
 use dfs_common::{FileKind, SetAttr, lock::Class};
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
-    WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
 pub(crate) use answer::{Adapter, Counters};
@@ -70,7 +70,11 @@ fn name(name: &OsStr) -> Vec<u8> {
 /// editor on another mount has saved the file. ESTALE makes the kernel look up the name again, while ENOENT would go
 /// directly to the program.
 fn of_inode(errno: Errno) -> Errno {
-    if errno.code() == libc::ENOENT { Errno::ESTALE } else { errno }
+    if errno.code() == libc::ENOENT {
+        Errno::ESTALE
+    } else {
+        errno
+    }
 }
 
 impl Filesystem for Adapter {
@@ -91,13 +95,21 @@ impl Filesystem for Adapter {
                 tracing::debug!(?flag, "the kernel does not offer this");
             }
         }
-        if config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_err() {
-            tracing::warn!("programs cannot map files for writing (mmap with MAP_SHARED): this needs Linux 6.6");
+        if config
+            .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+            .is_err()
+        {
+            tracing::warn!(
+                "programs cannot map files for writing (mmap with MAP_SHARED): this needs Linux 6.6"
+            );
         }
         if !self.has_local_locks {
             for flag in [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS] {
                 if config.add_capabilities(flag).is_err() {
-                    tracing::warn!(?flag, "the kernel does not pass on locks: they apply within this mount only");
+                    tracing::warn!(
+                        ?flag,
+                        "the kernel does not pass on locks: they apply within this mount only"
+                    );
                 }
             }
         }
@@ -107,39 +119,59 @@ impl Filesystem for Adapter {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
-        let (fs, entry) = (Arc::clone(&self.fs), name(entry));
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
         if let Some(found) = fs.seen(fs.inode(parent.0), &entry) {
-            return self.answer(Asked::new(Operation::Lookup, parent, req), async { Ok(found) }, move |outcome| {
-                match outcome {
+            return self.answer(
+                Asked::new(Operation::Lookup, parent, req),
+                async { Ok(found) },
+                move |outcome| match outcome {
                     Ok(found) => answer::reply_entry(&fs, &found, reply),
                     Err(errno) => reply.error(errno),
-                }
-            });
+                },
+            );
         }
         let work = async move {
-            let (dir, mark) = (fs.inode(parent.0), fs.coherence().mark());
+            let dir = fs.inode(parent.0);
+            let mark = fs.coherence().mark();
             match fs.lookup(dir, &entry).await {
-                Err(error) if error.errno() == libc::ENOENT && fs.coherence().negative_ttl().is_some() => Ok(None),
-                found => found.map(|found| Some((found, fs.coherence().has_name_changed(mark, dir, &entry)))),
+                Err(error)
+                    if error.errno() == libc::ENOENT && fs.coherence().negative_ttl().is_some() =>
+                {
+                    Ok(None)
+                }
+                found => found
+                    .map(|found| Some((found, fs.coherence().has_name_changed(mark, dir, &entry)))),
             }
         };
         let fs = Arc::clone(&self.fs);
-        self.ask(Asked::new(Operation::Lookup, parent, req), work, move |outcome| match outcome {
-            // Another mount has changed the name since the request, and the kernel was already notified.
-            Ok(Some((found, true))) => {
-                let attr = convert::attr(&found.attr);
-                reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
-            }
-            Ok(Some((found, false))) => answer::reply_entry(&fs, &found, reply),
-            // Inode 0 tells the kernel that the name does not exist, and that it may cache this.
-            Ok(None) => match fs.coherence().negative_ttl() {
-                Some(ttl) => reply.entry_with_ttls(&Duration::ZERO, &ttl, &convert::nothing(), Generation(0)),
-                None => reply.error(Errno::ENOENT),
+        self.ask(
+            Asked::new(Operation::Lookup, parent, req),
+            work,
+            move |outcome| match outcome {
+                // Another mount has changed the name since the request, and the kernel was already notified.
+                Ok(Some((found, true))) => {
+                    let attr = convert::attr(&found.attr);
+                    reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
+                }
+                Ok(Some((found, false))) => answer::reply_entry(&fs, &found, reply),
+                // Inode 0 tells the kernel that the name does not exist, and that it may cache this.
+                Ok(None) => match fs.coherence().negative_ttl() {
+                    Some(ttl) => reply.entry_with_ttls(
+                        &Duration::ZERO,
+                        &ttl,
+                        &convert::nothing(),
+                        Generation(0),
+                    ),
+                    None => reply.error(Errno::ENOENT),
+                },
+                // After other errors than ENOMEM, the kernel drops the name and unmounts what is mounted there.
+                Err(errno) if errno.code() == libc::EIO && fs.coherence().is_built_on() => {
+                    reply.error(Errno::ENOMEM)
+                }
+                Err(errno) => reply.error(errno),
             },
-            // After other errors than ENOMEM, the kernel drops the name and unmounts what is mounted there.
-            Err(errno) if errno.code() == libc::EIO && fs.coherence().is_built_on() => reply.error(Errno::ENOMEM),
-            Err(errno) => reply.error(errno),
-        });
+        );
     }
 
     fn forget(&self, _req: &Request, _ino: INodeNo, _nlookup: u64) {}
@@ -147,7 +179,11 @@ impl Filesystem for Adapter {
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.getattr(fs.inode(ino.0), fh.map(|fh| fh.0)).await };
-        self.answer(Asked::new(Operation::Getattr, ino, req), work, answer::reply_attr(reply));
+        self.answer(
+            Asked::new(Operation::Getattr, ino, req),
+            work,
+            answer::reply_attr(reply),
+        );
     }
 
     fn setattr(
@@ -180,9 +216,17 @@ impl Filesystem for Adapter {
             fs.note_changer(fh.0, locks::process(req, None));
         }
         let is_postponed = size.is_none() && fs.postpones_attrs(fs.inode(ino.0));
-        let work = async move { fs.setattr(fs.inode(ino.0), fh.map(|fh| fh.0), size, change).await };
-        let (asked, reply) = (Asked::new(Operation::Setattr, ino, req), answer::reply_attr(reply));
-        if is_postponed { self.answer(asked, work, reply) } else { self.ask(asked, work, reply) }
+        let work = async move {
+            fs.setattr(fs.inode(ino.0), fh.map(|fh| fh.0), size, change)
+                .await
+        };
+        let asked = Asked::new(Operation::Setattr, ino, req);
+        let reply = answer::reply_attr(reply);
+        if is_postponed {
+            self.answer(asked, work, reply)
+        } else {
+            self.ask(asked, work, reply)
+        }
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -207,18 +251,42 @@ impl Filesystem for Adapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let (fs, entry) = (Arc::clone(&self.fs), name(entry));
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
         let kind = convert::node_kind(mode);
-        let (uid, gid) = (req.uid(), req.gid());
+        let uid = req.uid();
+        let gid = req.gid();
         let work = async move {
-            let kind = kind.ok_or_else(|| Error::refused(libc::EINVAL, "mknod of an unknown kind"))?;
-            fs.mknod(fs.inode(parent.0), &entry, NewNode { kind, mode: mode & 0o7777, uid, gid, rdev }).await
+            let kind =
+                kind.ok_or_else(|| Error::refused(libc::EINVAL, "mknod of an unknown kind"))?;
+            fs.mknod(
+                fs.inode(parent.0),
+                &entry,
+                NewNode {
+                    kind,
+                    mode: mode & 0o7777,
+                    uid,
+                    gid,
+                    rdev,
+                },
+            )
+            .await
         };
         self.entry(Asked::new(Operation::Mknod, parent, req), work, reply);
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
-        let (fs, entry, owner) = (Arc::clone(&self.fs), name(entry), (req.uid(), req.gid()));
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        entry: &OsStr,
+        mode: u32,
+        _umask: u32,
+        reply: ReplyEntry,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
+        let owner = (req.uid(), req.gid());
         self.entry(
             Asked::new(Operation::Mkdir, parent, req),
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, owner).await },
@@ -227,7 +295,8 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
-        let (fs, entry) = (Arc::clone(&self.fs), name(entry));
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
         self.empty(
             Asked::new(Operation::Unlink, parent, req),
             async move { fs.unlink(fs.inode(parent.0), &entry).await },
@@ -236,7 +305,8 @@ impl Filesystem for Adapter {
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
-        let (fs, entry) = (Arc::clone(&self.fs), name(entry));
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
         self.empty(
             Asked::new(Operation::Rmdir, parent, req),
             async move { fs.rmdir(fs.inode(parent.0), &entry).await },
@@ -244,8 +314,17 @@ impl Filesystem for Adapter {
         );
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, link: &OsStr, target: &Path, reply: ReplyEntry) {
-        let (fs, link, owner) = (Arc::clone(&self.fs), name(link), (req.uid(), req.gid()));
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        link: &OsStr,
+        target: &Path,
+        reply: ReplyEntry,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let link = name(link);
+        let owner = (req.uid(), req.gid());
         let target = name(target.as_os_str());
         self.entry(
             Asked::new(Operation::Symlink, parent, req),
@@ -264,46 +343,77 @@ impl Filesystem for Adapter {
         flags: fuser::RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let (fs, from, to) = (Arc::clone(&self.fs), name(entry), name(newname));
+        let fs = Arc::clone(&self.fs);
+        let from = name(entry);
+        let to = name(newname);
         let work = async move {
             if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
-                return Err(Error::refused(libc::EINVAL, "whiteouts are for overlay file systems"));
+                return Err(Error::refused(
+                    libc::EINVAL,
+                    "whiteouts are for overlay file systems",
+                ));
             }
             let flags = RenameFlags {
                 no_replace: flags.contains(fuser::RenameFlags::RENAME_NOREPLACE),
                 exchange: flags.contains(fuser::RenameFlags::RENAME_EXCHANGE),
             };
-            fs.rename((fs.inode(parent.0), &from), (fs.inode(newparent.0), &to), flags).await
+            fs.rename(
+                (fs.inode(parent.0), &from),
+                (fs.inode(newparent.0), &to),
+                flags,
+            )
+            .await
         };
         self.empty(Asked::new(Operation::Rename, parent, req), work, reply);
     }
 
-    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let (fs, entry) = (Arc::clone(&self.fs), name(newname));
-        let work = async move { fs.link(fs.inode(ino.0), fs.inode(newparent.0), &entry).await };
+    fn link(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        newparent: INodeNo,
+        newname: &OsStr,
+        reply: ReplyEntry,
+    ) {
         let fs = Arc::clone(&self.fs);
-        self.ask(Asked::new(Operation::Link, ino, req), work, move |outcome| match outcome {
-            Ok(found) => answer::reply_entry(&fs, &found, reply),
-            Err(errno) => reply.error(of_inode(errno)),
-        });
+        let entry = name(newname);
+        let work = async move {
+            fs.link(fs.inode(ino.0), fs.inode(newparent.0), &entry)
+                .await
+        };
+        let fs = Arc::clone(&self.fs);
+        self.ask(
+            Asked::new(Operation::Link, ino, req),
+            work,
+            move |outcome| match outcome {
+                Ok(found) => answer::reply_entry(&fs, &found, reply),
+                Err(errno) => reply.error(of_inode(errno)),
+            },
+        );
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let fs = Arc::clone(&self.fs);
         let mode = OpenMode::from_flags(flags.0, req.pid());
         let work = async move { fs.open(fs.inode(ino.0), mode).await };
-        let (back, opener) = (Arc::clone(&self.fs), Arc::clone(&self.fs));
+        let back = Arc::clone(&self.fs);
+        let opener = Arc::clone(&self.fs);
         let give_back = move |opened: Opened| async move { back.unclaimed(opened.handle).await };
-        self.ask_for(Asked::new(Operation::Open, ino, req), work, give_back, move |outcome| match outcome {
-            Ok(opened) => {
-                // The kernel may still have the size of an older version, which would truncate this one.
-                if opened.caching != Caching::Keep && !opened.is_size_told {
-                    opener.coherence().forget_attr(opener.inode(ino.0));
+        self.ask_for(
+            Asked::new(Operation::Open, ino, req),
+            work,
+            give_back,
+            move |outcome| match outcome {
+                Ok(opened) => {
+                    // The kernel may still have the size of an older version, which would truncate this one.
+                    if opened.caching != Caching::Keep && !opened.is_size_told {
+                        opener.coherence().forget_attr(opener.inode(ino.0));
+                    }
+                    reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened));
                 }
-                reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened));
-            }
-            Err(errno) => reply.error(of_inode(errno)),
-        });
+                Err(errno) => reply.error(of_inode(errno)),
+            },
+        );
     }
 
     fn create(
@@ -316,11 +426,15 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (fs, entry, owner) = (Arc::clone(&self.fs), name(entry), (req.uid(), req.gid()));
+        let fs = Arc::clone(&self.fs);
+        let entry = name(entry);
+        let owner = (req.uid(), req.gid());
         let open = OpenMode::from_flags(flags, req.pid());
         let work = async move {
             let mark = fs.coherence().mark();
-            let (attr, opened) = fs.create(fs.inode(parent.0), &entry, mode, owner, open).await?;
+            let (attr, opened) = fs
+                .create(fs.inode(parent.0), &entry, mode, owner, open)
+                .await?;
             let mut found = fs.found(mark, attr);
             if found.attr.file_id.is_none() {
                 found.ttl = found.ttl.max(CREATED_TTL.min(fs.coherence().bound()));
@@ -330,17 +444,23 @@ impl Filesystem for Adapter {
         // This reply has one cache time for name and attributes. Attributes of a file being written must not be cached
         // for longer.
         let back = Arc::clone(&self.fs);
-        let give_back = move |(_, opened): (Found, Opened)| async move { back.unclaimed(opened.handle).await };
-        self.ask_for(Asked::new(Operation::Create, parent, req), work, give_back, |outcome| match outcome {
-            Ok((found, opened)) => reply.created(
-                &found.ttl,
-                &convert::attr(&found.attr),
-                Generation(0),
-                FileHandle(opened.handle),
-                convert::fopen_flags(opened),
-            ),
-            Err(errno) => reply.error(errno),
-        });
+        let give_back =
+            move |(_, opened): (Found, Opened)| async move { back.unclaimed(opened.handle).await };
+        self.ask_for(
+            Asked::new(Operation::Create, parent, req),
+            work,
+            give_back,
+            |outcome| match outcome {
+                Ok((found, opened)) => reply.created(
+                    &found.ttl,
+                    &convert::attr(&found.attr),
+                    Generation(0),
+                    FileHandle(opened.handle),
+                    convert::fopen_flags(opened),
+                ),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn read(
@@ -362,13 +482,21 @@ impl Filesystem for Adapter {
         }
         let work = async move {
             let size = size as usize;
-            if is_page { fs.read_pages(fh.0, offset, size).await } else { fs.read(fh.0, offset, size).await }
+            if is_page {
+                fs.read_pages(fh.0, offset, size).await
+            } else {
+                fs.read(fh.0, offset, size).await
+            }
         };
         let counters = Arc::clone(&self.counters);
-        self.answer(Asked::new(Operation::Read, ino, req), work, move |outcome| match outcome {
-            Ok(pieces) => counters.reply_data(&pieces, reply),
-            Err(errno) => reply.error(errno),
-        });
+        self.answer(
+            Asked::new(Operation::Read, ino, req),
+            work,
+            move |outcome| match outcome {
+                Ok(pieces) => counters.reply_data(&pieces, reply),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn write(
@@ -389,7 +517,8 @@ impl Filesystem for Adapter {
             self.fs.note_changer(fh.0, locks::process(req, lock_owner));
         }
         // A write by anybody but root removes the set-user-id bits.
-        let drops_bits = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.is_plain(fh.0);
+        let drops_bits =
+            write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.is_plain(fh.0);
         // `flags` are the current ones of the descriptor, which may differ from those at open. A write from a memory
         // mapping always has a valid offset.
         let place = match flags.0 & libc::O_APPEND != 0 {
@@ -403,10 +532,23 @@ impl Filesystem for Adapter {
         // With O_SYNC or O_DSYNC (which O_SYNC includes) a write must be durable when it returns. Without the page
         // cache the kernel leaves this to the file system.
         let is_synced = flags.0 & libc::O_DSYNC != 0 && !from_cache;
-        let asked = Asked::new(if place == WriteOffset::End { Operation::Append } else { Operation::Write }, ino, req);
+        let asked = Asked::new(
+            if place == WriteOffset::End {
+                Operation::Append
+            } else {
+                Operation::Write
+            },
+            ino,
+            req,
+        );
         self.doubt_write(asked, fh.0, place);
-        match self.at_once(asked, async { if drops_bits || is_synced || asked.is_resent { None } else { work.await } })
-        {
+        match self.at_once(asked, async {
+            if drops_bits || is_synced || asked.is_resent {
+                None
+            } else {
+                work.await
+            }
+        }) {
             Some((outcome, inside)) => {
                 match outcome {
                     Ok(()) => self.counters.reply_written(length, reply),
@@ -415,13 +557,19 @@ impl Filesystem for Adapter {
                 drop(inside);
             }
             None => {
-                let (fs, counters, data) = (Arc::clone(&self.fs), Arc::clone(&self.counters), data.to_vec());
+                let fs = Arc::clone(&self.fs);
+                let counters = Arc::clone(&self.counters);
+                let data = data.to_vec();
                 let work = async move {
                     if drops_bits && fs.drop_set_id(fh.0, place).await? {
                         fs.coherence().attr_changed_here(fs.inode(ino.0));
                     }
                     fs.write(fh.0, place, &data).await?;
-                    if is_synced { fs.fsync(fh.0).await } else { Ok(()) }
+                    if is_synced {
+                        fs.fsync(fh.0).await
+                    } else {
+                        Ok(())
+                    }
                 };
                 self.ask(asked, work, move |outcome| match outcome {
                     Ok(()) => counters.reply_written(length, reply),
@@ -431,18 +579,30 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        let (fs, pid) = (Arc::clone(&self.fs), req.pid());
+    fn flush(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let pid = req.pid();
         let work = async move {
             // Flushed before the unlock: whoever gets the lock next must find what was written under it.
             let flushed = fs.flush(fh.0, pid).await;
             fs.unlock_records(fs.inode(ino.0), lock_owner.0).await;
             flushed
         };
-        self.answer(Asked::new(Operation::Flush, ino, req), work, |outcome| match outcome {
-            Ok(()) => reply.ok(),
-            Err(errno) => reply.error(errno),
-        });
+        self.answer(
+            Asked::new(Operation::Flush, ino, req),
+            work,
+            |outcome| match outcome {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn getlk(
@@ -458,14 +618,26 @@ impl Filesystem for Adapter {
         reply: ReplyLock,
     ) {
         // Only fcntl(2) can ask for a conflicting lock, flock(2) cannot.
-        let range = locks::Range { start, end, typ, pid };
-        let (fs, request) = (Arc::clone(&self.fs), range.request(Class::Record, lock_owner));
+        let range = locks::Range {
+            start,
+            end,
+            typ,
+            pid,
+        };
+        let fs = Arc::clone(&self.fs);
+        let request = range.request(Class::Record, lock_owner);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
-        self.ask(Asked::new(Operation::Getlk, ino, req), work, move |outcome| match outcome {
-            Ok(Some(found)) => reply.locked(found.start, found.end, locks::typ(found.kind), found.pid),
-            Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
-            Err(errno) => reply.error(errno),
-        });
+        self.ask(
+            Asked::new(Operation::Getlk, ino, req),
+            work,
+            move |outcome| match outcome {
+                Ok(Some(found)) => {
+                    reply.locked(found.start, found.end, locks::typ(found.kind), found.pid)
+                }
+                Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn setlk(
@@ -481,12 +653,34 @@ impl Filesystem for Adapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        self.set_lock(req, (ino, fh, lock_owner), locks::Range { start, end, typ, pid }, sleep, reply);
+        self.set_lock(
+            req,
+            (ino, fh, lock_owner),
+            locks::Range {
+                start,
+                end,
+                typ,
+                pid,
+            },
+            sleep,
+            reply,
+        );
     }
 
-    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
         let fs = Arc::clone(&self.fs);
-        self.empty(Asked::new(Operation::Fsync, ino, req), async move { fs.fsync(fh.0).await }, reply);
+        self.empty(
+            Asked::new(Operation::Fsync, ino, req),
+            async move { fs.fsync(fh.0).await },
+            reply,
+        );
     }
 
     fn release(
@@ -505,31 +699,50 @@ impl Filesystem for Adapter {
             fs.release(fh.0).await;
             Ok(())
         };
-        self.answer(Asked::new(Operation::Release, ino, req), work, |outcome| match outcome {
-            Ok(()) => reply.ok(),
-            Err(errno) => reply.error(errno),
-        });
+        self.answer(
+            Asked::new(Operation::Release, ino, req),
+            work,
+            |outcome| match outcome {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         match self.fs.opendir(self.fs.inode(ino.0)) {
-            Ok((handle, listing)) => reply.opened(FileHandle(handle), convert::listing_flags(listing)),
+            Ok((handle, listing)) => {
+                reply.opened(FileHandle(handle), convert::listing_flags(listing))
+            }
             Err(error) => reply.error(Errno::from_i32(error.errno())),
         }
     }
 
-    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let fs = Arc::clone(&self.fs);
         let work = async move {
             let outcome = fs
                 .readdir(fh.0, offset, false, |entry| {
                     let name = OsStr::from_bytes(entry.name);
-                    reply.add(INodeNo(entry.ino.0), entry.next, convert::kind(entry.kind), name)
+                    reply.add(
+                        INodeNo(entry.ino.0),
+                        entry.next,
+                        convert::kind(entry.kind),
+                        name,
+                    )
                 })
                 .await;
             Ok((outcome, reply))
         };
-        let (counters, asked) = (Arc::clone(&self.counters), Asked::new(Operation::Readdir, ino, req));
+        let counters = Arc::clone(&self.counters);
+        let asked = Asked::new(Operation::Readdir, ino, req);
         self.answer(asked, work, move |outcome| match outcome {
             Ok((Ok(()), reply)) => reply.ok(),
             Ok((Err(error), reply)) => reply.error(counters.errno(asked, &error)),
@@ -538,21 +751,38 @@ impl Filesystem for Adapter {
         });
     }
 
-    fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
+    fn readdirplus(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
         let fs = Arc::clone(&self.fs);
         let work = async move {
             let outcome = fs
                 .readdir(fh.0, offset, true, |entry| {
                     // An unpublished file that has just been closed has no attributes and no name any more.
-                    let Some(found) = entry.attr else { return false };
+                    let Some(found) = entry.attr else {
+                        return false;
+                    };
                     let name = OsStr::from_bytes(entry.name);
                     let attr = convert::attr(&found.attr);
-                    reply.add(INodeNo(entry.ino.0), entry.next, name, &found.ttl, &attr, Generation(0))
+                    reply.add(
+                        INodeNo(entry.ino.0),
+                        entry.next,
+                        name,
+                        &found.ttl,
+                        &attr,
+                        Generation(0),
+                    )
                 })
                 .await;
             Ok((outcome, reply))
         };
-        let (counters, asked) = (Arc::clone(&self.counters), Asked::new(Operation::Readdirplus, ino, req));
+        let counters = Arc::clone(&self.counters);
+        let asked = Asked::new(Operation::Readdirplus, ino, req);
         self.answer(asked, work, move |outcome| match outcome {
             Ok((Ok(()), reply)) => reply.ok(),
             Ok((Err(error), reply)) => reply.error(counters.errno(asked, &error)),
@@ -560,12 +790,26 @@ impl Filesystem for Adapter {
         });
     }
 
-    fn releasedir(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+    fn releasedir(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
         self.fs.releasedir(fh.0);
         reply.ok();
     }
 
-    fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+    fn fsyncdir(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: FileHandle,
+        _datasync: bool,
+        reply: ReplyEmpty,
+    ) {
         // Every change of a directory is durable before it is answered.
         reply.ok();
     }
@@ -592,37 +836,62 @@ impl Filesystem for Adapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let (fs, key, value) = (Arc::clone(&self.fs), name(key), value.to_vec());
-        let mode = SetMode { create: flags & libc::XATTR_CREATE != 0, replace: flags & libc::XATTR_REPLACE != 0 };
+        let fs = Arc::clone(&self.fs);
+        let key = name(key);
+        let value = value.to_vec();
+        let mode = SetMode {
+            create: flags & libc::XATTR_CREATE != 0,
+            replace: flags & libc::XATTR_REPLACE != 0,
+        };
         let work = async move { fs.setxattr(fs.inode(ino.0), &key, &value, mode).await };
-        self.ask(Asked::new(Operation::Setxattr, ino, req), work, |outcome| match outcome {
-            Ok(()) => reply.ok(),
-            Err(errno) => reply.error(of_inode(errno)),
-        });
+        self.ask(
+            Asked::new(Operation::Setxattr, ino, req),
+            work,
+            |outcome| match outcome {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(of_inode(errno)),
+            },
+        );
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
-        let (fs, key) = (Arc::clone(&self.fs), name(key));
+        let fs = Arc::clone(&self.fs);
+        let key = name(key);
         let is_kept = is_kept(&key);
         let work = async move { fs.getxattr(fs.inode(ino.0), &key).await };
-        let (asked, reply) = (Asked::new(Operation::Getxattr, ino, req), answer::reply_xattr(size, reply));
+        let asked = Asked::new(Operation::Getxattr, ino, req);
+        let reply = answer::reply_xattr(size, reply);
         // The kernel asks for the others by itself, and often.
-        if is_kept { self.ask(asked, work, reply) } else { self.answer(asked, work, reply) }
+        if is_kept {
+            self.ask(asked, work, reply)
+        } else {
+            self.answer(asked, work, reply)
+        }
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let (fs, is_root) = (Arc::clone(&self.fs), req.uid() == 0);
+        let fs = Arc::clone(&self.fs);
+        let is_root = req.uid() == 0;
         let work = async move { fs.listxattr(fs.inode(ino.0), is_root).await };
-        self.ask(Asked::new(Operation::Listxattr, ino, req), work, answer::reply_xattr(size, reply));
+        self.ask(
+            Asked::new(Operation::Listxattr, ino, req),
+            work,
+            answer::reply_xattr(size, reply),
+        );
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {
-        let (fs, key) = (Arc::clone(&self.fs), name(key));
+        let fs = Arc::clone(&self.fs);
+        let key = name(key);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
-        self.ask(Asked::new(Operation::Removexattr, ino, req), work, |outcome| match outcome {
-            Ok(()) => reply.ok(),
-            Err(errno) => reply.error(of_inode(errno)),
-        });
+        self.ask(
+            Asked::new(Operation::Removexattr, ino, req),
+            work,
+            |outcome| match outcome {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(of_inode(errno)),
+            },
+        );
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
@@ -636,12 +905,20 @@ impl Filesystem for Adapter {
         let work = async move {
             let attr = fs.getattr(fs.inode(ino.0), None).await?.attr;
             let may_execute = attr.kind != FileKind::File || attr.mode & 0o111 != 0;
-            if may_execute { Ok(()) } else { Err(Error::refused(libc::EACCES, "nobody may execute the file")) }
+            if may_execute {
+                Ok(())
+            } else {
+                Err(Error::refused(libc::EACCES, "nobody may execute the file"))
+            }
         };
-        self.ask(Asked::new(Operation::Access, ino, req), work, move |outcome| match outcome {
-            Ok(()) => reply.ok(),
-            Err(errno) => reply.error(of_inode(errno)),
-        });
+        self.ask(
+            Asked::new(Operation::Access, ino, req),
+            work,
+            move |outcome| match outcome {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(of_inode(errno)),
+            },
+        );
     }
 
     fn fallocate(
@@ -658,14 +935,25 @@ impl Filesystem for Adapter {
         fs.note_changer(fh.0, locks::process(req, None));
         let work = async move {
             let what = Allocate::from_mode(mode).ok_or_else(|| {
-                Error::refused(libc::EOPNOTSUPP, "files cannot be collapsed or opened up in the middle")
+                Error::refused(
+                    libc::EOPNOTSUPP,
+                    "files cannot be collapsed or opened up in the middle",
+                )
             })?;
             fs.allocate(fh.0, offset, length, what).await
         };
         self.empty(Asked::new(Operation::Fallocate, ino, req), work, reply);
     }
 
-    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
         let fs = Arc::clone(&self.fs);
         let work = async move {
             let what = match whence {
@@ -673,13 +961,20 @@ impl Filesystem for Adapter {
                 libc::SEEK_HOLE => Seek::Hole,
                 _ => return Err(Error::refused(libc::EINVAL, "the kernel seeks by itself")),
             };
-            let offset = u64::try_from(offset).map_err(|_| Error::refused(libc::ENXIO, "before the start"))?;
+            let offset = u64::try_from(offset)
+                .map_err(|_| Error::refused(libc::ENXIO, "before the start"))?;
             fs.seek(fh.0, offset, what).await
         };
-        self.ask(Asked::new(Operation::Lseek, ino, req), work, |outcome| match outcome {
-            Ok(at) => reply.offset(i64::try_from(at).expect("files are shorter than 2^63 bytes")),
-            Err(errno) => reply.error(errno),
-        });
+        self.ask(
+            Asked::new(Operation::Lseek, ino, req),
+            work,
+            |outcome| match outcome {
+                Ok(at) => {
+                    reply.offset(i64::try_from(at).expect("files are shorter than 2^63 bytes"))
+                }
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn copy_file_range(
@@ -698,10 +993,17 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         fs.note_changer(fh_out.0, locks::process(req, None));
         let len = len.min(COPY_BYTES_MAX);
-        let work = async move { fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len).await };
-        self.ask(Asked::new(Operation::CopyFileRange, ino_in, req), work, |outcome| match outcome {
-            Ok(copied) => reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX")),
-            Err(errno) => reply.error(errno),
-        });
+        let work = async move {
+            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len)
+                .await
+        };
+        self.ask(
+            Asked::new(Operation::CopyFileRange, ino_in, req),
+            work,
+            |outcome| match outcome {
+                Ok(copied) => reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX")),
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 }

@@ -45,7 +45,8 @@ fn main() -> ExitCode {
         Err(mistake) => {
             if matches!(Role::of_process(), Role::Server(_)) {
                 // If that fails, the supervisor reports the exit code.
-                let _ = supervisor().and_then(|line| line.send(&Word::Failed(mistake.to_string()), &[]));
+                let _ = supervisor()
+                    .and_then(|line| line.send(&Word::Failed(mistake.to_string()), &[]));
             }
             return explain(&mistake);
         }
@@ -75,10 +76,17 @@ fn main() -> ExitCode {
 fn explain(mistake: &Mistake) -> ExitCode {
     match mistake {
         Mistake::Parse(ParseError::Clap(error)) => {
-            let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+            let asked = matches!(
+                error.kind(),
+                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+            );
             // The terminal may be closed.
             let _ = error.print();
-            if asked { ExitCode::SUCCESS } else { ExitCode::from(EXIT_USAGE) }
+            if asked {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::from(EXIT_USAGE)
+            }
         }
         mistake => {
             eprintln!("mount.dfs: {mistake}");
@@ -98,9 +106,12 @@ fn start(args: &Args, armed: Option<crash::Armed>) -> anyhow::Result<()> {
         Role::Server(mountpoint) => {
             // The first process has checked that the log can be written. If that has changed, the mount continues without.
             let mut args = args.clone();
-            args.log_error = start_log(&args, args.foreground).err().map(|error| format!("{error:#}"));
+            args.log_error = start_log(&args, args.foreground)
+                .err()
+                .map(|error| format!("{error:#}"));
             if !args.foreground {
-                daemon::leave_session().context("cannot leave the directory where it was started")?;
+                daemon::leave_session()
+                    .context("cannot leave the directory where it was started")?;
             }
             return serve_supervised(&args, &mountpoint);
         }
@@ -120,12 +131,16 @@ fn start(args: &Args, armed: Option<crash::Armed>) -> anyhow::Result<()> {
     }
     // Opened here too, so that an invalid path is reported on the terminal.
     start_log(args, false)?;
-    daemon::start(args, &mountpoint).context("cannot go to the background")?.map_err(anyhow::Error::msg)
+    daemon::start(args, &mountpoint)
+        .context("cannot go to the background")?
+        .map_err(anyhow::Error::msg)
 }
 
 /// The channel of a serving process to its supervisor, which is standard input.
 fn supervisor() -> io::Result<Channel> {
-    Ok(Channel::inherited(io::stdin().as_fd().try_clone_to_owned()?))
+    Ok(Channel::inherited(
+        io::stdin().as_fd().try_clone_to_owned()?,
+    ))
 }
 
 fn serve_supervised(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
@@ -159,12 +174,19 @@ fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<Channel>>) -> a
 }
 
 fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
-    let filter = if args.verbose { "debug,h2=info,hyper=info,hyper_util=info,tower=info" } else { args.log.as_str() };
+    let filter = if args.verbose {
+        "debug,h2=info,hyper=info,hyper_util=info,tower=info"
+    } else {
+        args.log.as_str()
+    };
     // fuser logs every reply that comes too late, which is normal after a program was killed.
-    let filter = EnvFilter::try_new(format!("fuser=off,{filter}")).with_context(|| format!("--log {filter:?}"))?;
+    let filter = EnvFilter::try_new(format!("fuser=off,{filter}"))
+        .with_context(|| format!("--log {filter:?}"))?;
     // By default, a log that cannot be written (for example to a full disk) is reported by eprintln!, which panics and
     // would end the process.
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .log_internal_errors(false);
     match &args.log_file {
         Some(path) => {
             let file = OpenOptions::new()
@@ -179,7 +201,9 @@ fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
             }
         }
         None if to_terminal => {
-            let builder = builder.with_ansi(io::stderr().is_terminal()).with_writer(io::stderr);
+            let builder = builder
+                .with_ansi(io::stderr().is_terminal())
+                .with_writer(io::stderr);
             match args.log_format {
                 LogFormat::Text => builder.init(),
                 LogFormat::Json => builder.json().init(),

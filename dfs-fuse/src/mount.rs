@@ -90,7 +90,11 @@ impl Stop {
 
     /// Waits for one of the signals; returns its name.
     async fn recv(&mut self) -> &'static str {
-        let Self { terminate, interrupt, hang_up } = self;
+        let Self {
+            terminate,
+            interrupt,
+            hang_up,
+        } = self;
         let hung_up = async {
             match hang_up {
                 Some(hang_up) => hang_up.recv().await,
@@ -110,20 +114,36 @@ impl Stop {
 ///
 /// # Errors
 /// The cluster does not answer, or the mount cannot be made or taken over.
-pub(crate) async fn run(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<Channel>>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    args: &Args,
+    mountpoint: &Path,
+    supervisor: Option<&Arc<Channel>>,
+) -> anyhow::Result<()> {
     let mut stop = Stop::new()?;
     let stop_signal = stop.recv();
     tokio::pin!(stop_signal);
-    let left = supervisor.map(|supervisor| receive_order(supervisor)).transpose()?.flatten();
-    let (mut ledger, mut found) = (None, Vec::new());
+    let left = supervisor
+        .map(|supervisor| receive_order(supervisor))
+        .transpose()?
+        .flatten();
+    let mut ledger = None;
+    let mut found = Vec::new();
     if let Some(left) = &left {
-        let file = left.ledger.try_clone().context("cannot keep the ledger")?.into();
-        let (opened, records) = Ledger::open(file).context("what the process before this one has left")?;
-        (ledger, found) = (Some(opened), records);
+        let file = left
+            .ledger
+            .try_clone()
+            .context("cannot keep the ledger")?
+            .into();
+        let (opened, records) =
+            Ledger::open(file).context("what the process before this one has left")?;
+        ledger = Some(opened);
+        found = records;
     } else if supervisor.is_some() {
         ledger = Some(Ledger::new().context("cannot make a ledger for a successor")?);
     }
-    let saved = ledger.clone().map(|ledger| SavedSession::new(ledger, &mut found));
+    let saved = ledger
+        .clone()
+        .map(|ledger| SavedSession::new(ledger, &mut found));
     let locks = saved.as_ref().map(SavedSession::locks).unwrap_or_default();
     let dfs = tokio::select! {
         dfs = connect(args, mountpoint, saved) => dfs?,
@@ -180,12 +200,14 @@ pub(crate) async fn run(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<
 
 /// Receives the order of the supervisor: the mount to take over, or `None` for a new one.
 fn receive_order(supervisor: &Channel) -> anyhow::Result<Option<Handover>> {
-    let order = supervisor.receive::<Order>().context("the supervisor's order")?;
+    let order = supervisor
+        .receive::<Order>()
+        .context("the supervisor's order")?;
     match order.context("the supervisor is gone")? {
         (Order::Mount, _) => Ok(None),
-        (Order::TakeOver(facts), descriptors) => {
-            Ok(Some(Handover::from_parts(facts, descriptors).context("the supervisor's order")?))
-        }
+        (Order::TakeOver(facts), descriptors) => Ok(Some(
+            Handover::from_parts(facts, descriptors).context("the supervisor's order")?,
+        )),
     }
 }
 
@@ -195,7 +217,8 @@ fn receive_order(supervisor: &Channel) -> anyhow::Result<Option<Handover>> {
 /// The path is not a dfs mount, or the kernel refuses.
 pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
     let place = mountpoint.display();
-    let seen = mounts::seen_at(mountpoint).with_context(|| format!("cannot tell what is mounted on {place}"))?;
+    let seen = mounts::seen_at(mountpoint)
+        .with_context(|| format!("cannot tell what is mounted on {place}"))?;
     if seen.is_some() {
         device::change_flags(&request(args, mountpoint))
     } else {
@@ -227,18 +250,33 @@ async fn find_root(dfs: &Dfs, names: &[String]) -> anyhow::Result<InodeId> {
             _ => anyhow!(error).context(format!("cannot find {} in the cluster", path())),
         })?;
         if attr.kind != FileKind::Directory {
-            bail!("{} is not a directory in the cluster ({:?}): only directories can be mounted", path(), attr.kind);
+            bail!(
+                "{} is not a directory in the cluster ({:?}): only directories can be mounted",
+                path(),
+                attr.kind
+            );
         }
         ino = attr.ino;
     }
     // Checked before mounting, so that no mount is made that does not answer.
-    dfs.getattr(ino).await.context("cannot read the directory to be mounted")?;
+    dfs.getattr(ino)
+        .await
+        .context("cannot read the directory to be mounted")?;
     Ok(ino)
 }
 
-async fn connect(args: &Args, mountpoint: &Path, saved: Option<SavedSession>) -> anyhow::Result<Dfs> {
+async fn connect(
+    args: &Args,
+    mountpoint: &Path,
+    saved: Option<SavedSession>,
+) -> anyhow::Result<Dfs> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let description = format!("{} pid {} on {}", host.trim(), std::process::id(), mountpoint.display());
+    let description = format!(
+        "{} pid {} on {}",
+        host.trim(),
+        std::process::id(),
+        mountpoint.display()
+    );
     let options = args.client.options(description);
     let within = options.deadline;
     let cluster = options.meta.join(", ");
@@ -279,11 +317,21 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> 
     if let Some(address) = args.metrics {
         tokio::spawn(metrics::serve(address, facts.clone()));
     }
-    let run_dir = args.run_dir.clone().unwrap_or_else(|| mounts::run_dir(device::is_root()));
-    status::serve(&run_dir, libc::minor(device), || sessions::is_connected(connection), facts)
-        .inspect_err(|error| tracing::warn!("no status socket, so `dfsctl mount` cannot ask this mount: {error:#}"))
-        .ok()
-        .flatten()
+    let run_dir = args
+        .run_dir
+        .clone()
+        .unwrap_or_else(|| mounts::run_dir(device::is_root()));
+    status::serve(
+        &run_dir,
+        libc::minor(device),
+        || sessions::is_connected(connection),
+        facts,
+    )
+    .inspect_err(|error| {
+        tracing::warn!("no status socket, so `dfsctl mount` cannot ask this mount: {error:#}")
+    })
+    .ok()
+    .flatten()
 }
 
 /// Device number of the new mount. It comes from the kernel's mount table and not from stat(2) on the mount: a process
@@ -300,7 +348,11 @@ fn device_of(mountpoint: &Path) -> anyhow::Result<u64> {
 
 /// Raises the read-ahead, which is 128 KiB by default and can only be changed by root.
 fn set_read_ahead(device: u64) {
-    let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
+    let path = format!(
+        "/sys/class/bdi/{}:{}/read_ahead_kb",
+        libc::major(device),
+        libc::minor(device)
+    );
     if let Err(error) = std::fs::write(&path, READ_AHEAD_KIB.to_string()) {
         tracing::debug!(path, %error, "the kernel's read-ahead stays as it is");
     }
@@ -315,5 +367,7 @@ async fn detach(mountpoint: &Path, own: Option<u64>, is_served: bool) -> anyhow:
         return Ok(());
     }
     let path = mountpoint.to_owned();
-    spawn_blocking(move || device::detach(&path, is_served)).await.context("the unmounting thread panicked")?
+    spawn_blocking(move || device::detach(&path, is_served))
+        .await
+        .context("the unmounting thread panicked")?
 }

@@ -26,7 +26,9 @@ use std::{
 use anyhow::{Context as _, bail};
 use dfs_client::{
     Dfs,
-    mounts::{self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Operation, Report, Upgraded},
+    mounts::{
+        self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Operation, Report, Upgraded,
+    },
 };
 use dfs_common::InodeId;
 use tokio::runtime::Handle;
@@ -83,7 +85,8 @@ impl Socket {
         device: u32,
         is_mounted: impl FnOnce() -> bool,
     ) -> anyhow::Result<Option<(Self, UnixListener)>> {
-        fs::create_dir_all(run_dir).with_context(|| format!("cannot make {}", run_dir.display()))?;
+        fs::create_dir_all(run_dir)
+            .with_context(|| format!("cannot make {}", run_dir.display()))?;
         let path = mounts::socket(run_dir, device);
         // Gets its name when it can be used, so that there is always one while processes take over from each other.
         let new = run_dir.join(format!("{device}.{}", process::id()));
@@ -93,10 +96,13 @@ impl Socket {
             }
             Ok(()) | Err(_) => {}
         }
-        let listener = UnixListener::bind(&new).with_context(|| format!("cannot listen on {}", new.display()))?;
+        let listener = UnixListener::bind(&new)
+            .with_context(|| format!("cannot listen on {}", new.display()))?;
         fs::set_permissions(&new, fs::Permissions::from_mode(0o600))
             .with_context(|| format!("cannot keep others from {}", new.display()))?;
-        let ino = fs::metadata(&new).with_context(|| format!("cannot look at {}", new.display()))?.ino();
+        let ino = fs::metadata(&new)
+            .with_context(|| format!("cannot look at {}", new.display()))?
+            .ino();
         if !is_mounted() {
             fs::remove_file(&new).with_context(|| format!("cannot remove {}", new.display()))?;
             return Ok(None);
@@ -128,7 +134,9 @@ pub(crate) fn serve(
     facts: Facts,
 ) -> anyhow::Result<Option<Socket>> {
     let runtime = Handle::current();
-    let Some((socket, listener)) = Socket::open(run_dir, device, is_mounted)? else { return Ok(None) };
+    let Some((socket, listener)) = Socket::open(run_dir, device, is_mounted)? else {
+        return Ok(None);
+    };
     thread::Builder::new()
         .name("status".into())
         .spawn(move || {
@@ -151,7 +159,10 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
         ASK_STATUS => serde_json::to_string(&report(runtime, facts))?,
         ASK_ABORT => {
             let operations = facts.flights.abort() as u64;
-            tracing::warn!(operations, "an administrator ended the operations in flight");
+            tracing::warn!(
+                operations,
+                "an administrator ended the operations in flight"
+            );
             serde_json::to_string(&Aborted { operations })?
         }
         ASK_UPGRADE => {
@@ -159,9 +170,16 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
                 return begin_upgrade(caller, runtime.clone(), facts.clone())
                     .inspect_err(|_| facts.is_leaving.store(false, Ordering::SeqCst));
             }
-            serde_json::to_string(&Upgraded { refused: Some("another upgrade is in progress".to_owned()) })?
+            serde_json::to_string(&Upgraded {
+                refused: Some("another upgrade is in progress".to_owned()),
+            })?
         }
-        other => return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("nobody knows {other:?}"))),
+        other => {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("nobody knows {other:?}"),
+            ));
+        }
     };
     caller.write_all(text.as_bytes())?;
     caller.write_all(b"\n")
@@ -174,7 +192,10 @@ fn begin_upgrade(caller: UnixStream, runtime: Handle, facts: Facts) -> io::Resul
             tracing::debug!(%error, "somebody asked for an upgrade and does not know that it was refused");
         }
     };
-    thread::Builder::new().name("upgrade".into()).spawn(run).map(drop)
+    thread::Builder::new()
+        .name("upgrade".into())
+        .spawn(run)
+        .map(drop)
 }
 
 /// Hands over the mount to another process. Returns only if that is impossible.
@@ -208,14 +229,28 @@ async fn leave(facts: &Facts) -> anyhow::Result<Vec<HandoverEntry>> {
     let program = std::env::current_exe().context("cannot tell where the program is")?;
     let program = installed_now(&program);
     // Otherwise operations would be held back in vain.
-    facts.dfs.getattr(InodeId::ROOT).await.context("the cluster does not answer")?;
+    facts
+        .dfs
+        .getattr(InodeId::ROOT)
+        .await
+        .context("the cluster does not answer")?;
     if !facts.gate.shut(LEAVE_LIMIT).await {
         bail!("operations are still under way after {LEAVE_LIMIT:?}");
     }
     let outcome = async {
-        facts.fs.publish_all().await.context("cannot publish the files that are open for writing")?;
-        let listings = facts.fs.record_listings().await.context("cannot record the directories that are being read")?;
-        supervisor.send(&Word::Next(program), &[]).context("the supervisor is gone")?;
+        facts
+            .fs
+            .publish_all()
+            .await
+            .context("cannot publish the files that are open for writing")?;
+        let listings = facts
+            .fs
+            .record_listings()
+            .await
+            .context("cannot record the directories that are being read")?;
+        supervisor
+            .send(&Word::Next(program), &[])
+            .context("the supervisor is gone")?;
         Ok(listings)
     }
     .await;
@@ -249,7 +284,11 @@ fn report(runtime: &Handle, facts: &Facts) -> Report {
         is_reachable: unreachable.is_none(),
         unreachable,
         operations_waiting: waiting.len() as u64,
-        operations: waiting.into_iter().take(OPERATIONS_MAX).map(operation).collect(),
+        operations: waiting
+            .into_iter()
+            .take(OPERATIONS_MAX)
+            .map(operation)
+            .collect(),
         memory_used_bytes,
         memory_peak_bytes,
         memory_max_bytes: facts.dfs.options().memory_bytes,
@@ -266,13 +305,20 @@ fn cache(lease_state: LeaseState) -> Cache {
         LeaseState::Off => Cache::Brief,
         LeaseState::Leased => Cache::Leased,
         LeaseState::Lost(None) => Cache::Brief,
-        LeaseState::Lost(Some(since)) => Cache::Lost { since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) },
+        LeaseState::Lost(Some(since)) => Cache::Lost {
+            since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+        },
     }
 }
 
 fn operation(waiting: crate::fuse::Waiting) -> Operation {
     let age_ms = u64::try_from(waiting.age.as_millis()).unwrap_or(u64::MAX);
-    Operation { name: waiting.operation.to_owned(), ino: waiting.ino, pid: waiting.pid, age_ms }
+    Operation {
+        name: waiting.operation.to_owned(),
+        ino: waiting.ino,
+        pid: waiting.pid,
+        age_ms,
+    }
 }
 
 /// Asks the cluster for its root directory. Returns the error, if any. This thread measures the time itself, because
@@ -282,7 +328,12 @@ fn probe(runtime: &Handle, dfs: &Dfs) -> Option<String> {
     let dfs = dfs.clone();
     let asking = runtime.spawn(async move {
         // Fails if the time is up and nobody waits any more.
-        let _ = sender.send(dfs.getattr(InodeId::ROOT).await.err().map(|error| error.to_string()));
+        let _ = sender.send(
+            dfs.getattr(InodeId::ROOT)
+                .await
+                .err()
+                .map(|error| error.to_string()),
+        );
     });
     let answer = answer.recv_timeout(PROBE_LIMIT);
     asking.abort();

@@ -15,7 +15,8 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use dfs_common::{
-    ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, backup, checksum::sha256, node::Health,
+    ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, backup,
+    checksum::sha256, node::Health,
 };
 use dfs_meta::fsm::{Batch, Command, CommittedChunk, Op, Reply, Settings, State};
 
@@ -29,14 +30,25 @@ const DAY_NS: i64 = 86_400_000_000_000;
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.first().map(String::as_str) {
-        Some("load") => load(Path::new(args.get(1).context("load FILE FILES")?), files(args.get(2))?),
-        first => measure(files(first.map(str::to_owned).as_ref())?, args.get(1).map(Path::new)),
+        Some("load") => load(
+            Path::new(args.get(1).context("load FILE FILES")?),
+            files(args.get(2))?,
+        ),
+        first => measure(
+            files(first.map(str::to_owned).as_ref())?,
+            args.get(1).map(Path::new),
+        ),
     }
 }
 
 fn files(text: Option<&String>) -> Result<u64> {
-    let files = text.map_or(Ok(1_000_000), |text| text.parse()).context("usage: memory [FILES [BACKUP]]")?;
-    ensure!(files >= PER_DIRECTORY, "at least {PER_DIRECTORY} files, or the figure means nothing");
+    let files = text
+        .map_or(Ok(1_000_000), |text| text.parse())
+        .context("usage: memory [FILES [BACKUP]]")?;
+    ensure!(
+        files >= PER_DIRECTORY,
+        "at least {PER_DIRECTORY} files, or the figure means nothing"
+    );
     Ok(files)
 }
 
@@ -66,8 +78,17 @@ struct Machine {
 impl Machine {
     fn new() -> Result<Self> {
         let now_ns = 1_700_000_000_000_000_000;
-        let mut machine = Self { state: State::default(), now_ns, seq: 0, commands: Vec::new(), applied: 0 };
-        machine.push(Command::InitCluster { cluster_id: ClusterId([1; 16]), settings: Settings::default() })?;
+        let mut machine = Self {
+            state: State::default(),
+            now_ns,
+            seq: 0,
+            commands: Vec::new(),
+            applied: 0,
+        };
+        machine.push(Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings: Settings::default(),
+        })?;
         for n in 1..=NODES {
             machine.push(Command::RegisterNode {
                 uuid: Uuid([u8::try_from(n)?; 16]),
@@ -78,26 +99,42 @@ impl Machine {
                 incarnation: 1,
             })?;
         }
-        machine.push(Command::OpenSession { client_id: Uuid([9; 16]), description: "measurement".into() })?;
+        machine.push(Command::OpenSession {
+            client_id: Uuid([9; 16]),
+            description: "measurement".into(),
+        })?;
         machine.flush()?;
         Ok(machine)
     }
 
     fn push(&mut self, command: Command) -> Result<()> {
         self.commands.push(command);
-        if self.commands.len() == BATCH { self.flush() } else { Ok(()) }
+        if self.commands.len() == BATCH {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     fn mutate(&mut self, op: Op) -> Result<()> {
         self.seq += 1;
-        self.push(Command::Mutate { session: SESSION, seq: self.seq, acked: self.seq.saturating_sub(64), op })
+        self.push(Command::Mutate {
+            session: SESSION,
+            seq: self.seq,
+            acked: self.seq.saturating_sub(64),
+            op,
+        })
     }
 
     fn flush(&mut self) -> Result<()> {
         self.now_ns += 3_000_017;
         let commands = std::mem::take(&mut self.commands);
         self.applied += commands.len() as u64;
-        for outcome in self.state.apply(&Batch { now_ns: self.now_ns, entropy: 0, commands }) {
+        for outcome in self.state.apply(&Batch {
+            now_ns: self.now_ns,
+            entropy: 0,
+            commands,
+        }) {
             if let Err(refusal) = outcome {
                 bail!("{refusal}");
             }
@@ -109,10 +146,31 @@ impl Machine {
         self.flush()?;
         self.seq += 1;
         let name = format!("directory-{number:06}").into_bytes();
-        let op = Op::Mkdir { parent: InodeId::ROOT, name, mode: 0o755, uid: 1000, gid: 1000 };
-        let command = Command::Mutate { session: SESSION, seq: self.seq, acked: self.seq - 1, op };
-        match self.state.apply(&Batch { now_ns: self.now_ns, entropy: 0, commands: vec![command] }).pop() {
-            Some(Ok(Reply::Mutated { attr: Some(attr), .. })) => Ok(attr.ino),
+        let op = Op::Mkdir {
+            parent: InodeId::ROOT,
+            name,
+            mode: 0o755,
+            uid: 1000,
+            gid: 1000,
+        };
+        let command = Command::Mutate {
+            session: SESSION,
+            seq: self.seq,
+            acked: self.seq - 1,
+            op,
+        };
+        match self
+            .state
+            .apply(&Batch {
+                now_ns: self.now_ns,
+                entropy: 0,
+                commands: vec![command],
+            })
+            .pop()
+        {
+            Some(Ok(Reply::Mutated {
+                attr: Some(attr), ..
+            })) => Ok(attr.ino),
             other => bail!("{other:?}"),
         }
     }
@@ -137,7 +195,13 @@ impl Machine {
             replicas: (0..3).map(|i| NodeId((first + i) % NODES + 1)).collect(),
             slots: 1,
         };
-        self.mutate(Op::CommitFile { file_id, size: 4096, chunks: vec![chunk], set: SetAttr::default(), done: true })
+        self.mutate(Op::CommitFile {
+            file_id,
+            size: 4096,
+            chunks: vec![chunk],
+            set: SetAttr::default(),
+            done: true,
+        })
     }
 }
 
@@ -161,9 +225,17 @@ fn measure(files: u64, keep: Option<&Path>) -> Result<()> {
     let elapsed = started.elapsed();
     let busy = on_processor()?;
     let grown = resident()? - before;
-    println!("{:<44} {:>10}", format!("memory for each of {files} files, bytes"), grown / files);
+    println!(
+        "{:<44} {:>10}",
+        format!("memory for each of {files} files, bytes"),
+        grown / files
+    );
     rate("commands that make files", machine.applied, elapsed);
-    rate("  of time on a processor", machine.applied, Duration::from_secs_f64(busy));
+    rate(
+        "  of time on a processor",
+        machine.applied,
+        Duration::from_secs_f64(busy),
+    );
 
     let path = std::env::temp_dir().join(format!("dfs-meta-memory-{}", std::process::id()));
     let result = snapshot(&machine.state, &path, files);
@@ -176,22 +248,40 @@ fn measure(files: u64, keep: Option<&Path>) -> Result<()> {
     let started = Instant::now();
     remove(&mut machine, &parents, 0..some)?;
     rate("removals without trash", some, started.elapsed());
-    machine.push(Command::SetTrashRetention { retention_ns: DAY_NS })?;
+    machine.push(Command::SetTrashRetention {
+        retention_ns: DAY_NS,
+    })?;
     let before = resident()?;
     let started = Instant::now();
     remove(&mut machine, &parents, some..2 * some)?;
     rate("removals into the trash", some, started.elapsed());
     let grown = resident()?.saturating_sub(before);
-    println!("{:<44} {:>10}", "memory for each entry of the trash, bytes", grown / some);
+    println!(
+        "{:<44} {:>10}",
+        "memory for each entry of the trash, bytes",
+        grown / some
+    );
     Ok(())
 }
 
 /// Recounts every chunk on a node. Everything else waits during each of the commands.
 fn lose_node(machine: &mut Machine) -> Result<()> {
-    let held = machine.state.node(NodeId(1)).context("registered above")?.chunk_count;
-    for (from, health, what) in [(Health::Alive, Health::Dead, "dies"), (Health::Dead, Health::Alive, "returns")] {
-        let (started, mut longest) = (Instant::now(), Duration::ZERO);
-        let mut command = Command::SetNodeHealth { node: NodeId(1), health, from };
+    let held = machine
+        .state
+        .node(NodeId(1))
+        .context("registered above")?
+        .chunk_count;
+    for (from, health, what) in [
+        (Health::Alive, Health::Dead, "dies"),
+        (Health::Dead, Health::Alive, "returns"),
+    ] {
+        let started = Instant::now();
+        let mut longest = Duration::ZERO;
+        let mut command = Command::SetNodeHealth {
+            node: NodeId(1),
+            health,
+            from,
+        };
         loop {
             let begun = Instant::now();
             machine.push(command)?;
@@ -202,8 +292,16 @@ fn lose_node(machine: &mut Machine) -> Result<()> {
             }
             command = Command::Recount;
         }
-        println!("{:<44} {:>10.2}", format!("a node with {held} chunks {what}, s"), started.elapsed().as_secs_f64());
-        println!("{:<44} {:>10.3}", "  longest command of these, s", longest.as_secs_f64());
+        println!(
+            "{:<44} {:>10.2}",
+            format!("a node with {held} chunks {what}, s"),
+            started.elapsed().as_secs_f64()
+        );
+        println!(
+            "{:<44} {:>10.3}",
+            "  longest command of these, s",
+            longest.as_secs_f64()
+        );
     }
     Ok(())
 }
@@ -211,13 +309,20 @@ fn lose_node(machine: &mut Machine) -> Result<()> {
 fn remove(machine: &mut Machine, parents: &[InodeId], numbers: std::ops::Range<u64>) -> Result<()> {
     for number in numbers {
         let parent = parents[usize::try_from(number / PER_DIRECTORY)?];
-        machine.mutate(Op::Unlink { parent, name: name(number) })?;
+        machine.mutate(Op::Unlink {
+            parent,
+            name: name(number),
+        })?;
     }
     machine.flush()
 }
 
 fn rate(what: &str, count: u64, elapsed: Duration) {
-    println!("{:<44} {:>10.0}", format!("{what}, per second"), count as f64 / elapsed.as_secs_f64());
+    println!(
+        "{:<44} {:>10.0}",
+        format!("{what}, per second"),
+        count as f64 / elapsed.as_secs_f64()
+    );
 }
 
 fn snapshot(state: &State, path: &Path, files: u64) -> Result<()> {
@@ -225,17 +330,30 @@ fn snapshot(state: &State, path: &Path, files: u64) -> Result<()> {
     let mut file = BufWriter::with_capacity(1 << 20, File::create(path)?);
     state.write_snapshot(&mut file)?;
     file.flush()?;
-    println!("{:<44} {:>10.2}", "snapshot written in, s", started.elapsed().as_secs_f64());
-    println!("{:<44} {:>10}", "snapshot for each file, bytes", std::fs::metadata(path)?.len() / files);
+    println!(
+        "{:<44} {:>10.2}",
+        "snapshot written in, s",
+        started.elapsed().as_secs_f64()
+    );
+    println!(
+        "{:<44} {:>10}",
+        "snapshot for each file, bytes",
+        std::fs::metadata(path)?.len() / files
+    );
     let mut child = Process::new(std::env::current_exe()?);
-    let status = child.arg("load").arg(path).arg(files.to_string()).status()?;
+    let status = child
+        .arg("load")
+        .arg(path)
+        .arg(files.to_string())
+        .status()?;
     ensure!(status.success(), "reading the snapshot: {status}");
     Ok(())
 }
 
 /// As a metadata node would have written it.
 fn backup(machine: &Machine, path: &Path) -> Result<()> {
-    let (settings, counters) = (Settings::default(), machine.state.counters());
+    let settings = Settings::default();
+    let counters = machine.state.counters();
     let head = backup::Head {
         cluster_id: ClusterId([1; 16]).to_string(),
         epoch: 1,
@@ -261,10 +379,22 @@ fn load(path: &Path, files: u64) -> Result<()> {
     let before = resident()?;
     let started = Instant::now();
     let state = State::read_snapshot(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
-    println!("{:<44} {:>10.2}", "snapshot read in, s", started.elapsed().as_secs_f64());
-    println!("{:<44} {:>10.2}", "  of these on a processor, s", on_processor()?);
+    println!(
+        "{:<44} {:>10.2}",
+        "snapshot read in, s",
+        started.elapsed().as_secs_f64()
+    );
+    println!(
+        "{:<44} {:>10.2}",
+        "  of these on a processor, s",
+        on_processor()?
+    );
     let grown = resident()? - before;
-    println!("{:<44} {:>10}", "memory for each file after a start, bytes", grown / files);
+    println!(
+        "{:<44} {:>10}",
+        "memory for each file after a start, bytes",
+        grown / files
+    );
     ensure!(state.counters().chunks == files, "{:?}", state.counters());
     Ok(())
 }

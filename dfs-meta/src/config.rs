@@ -1,6 +1,9 @@
 //! The command line of `dfs-meta`: flag over environment over TOML file over default.
 
-use std::{collections::HashSet, ffi::OsString, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    collections::HashSet, ffi::OsString, net::SocketAddr, path::PathBuf, str::FromStr,
+    time::Duration,
+};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_common::{
@@ -37,7 +40,10 @@ impl FromStr for Peer {
         let (name, address) = text.split_once('=').ok_or("expected NAME=HOST:PORT")?;
         check_name(name)?;
         check_address(address).map_err(|error| error.to_string())?;
-        Ok(Self { name: name.to_owned(), address: address.to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            address: address.to_owned(),
+        })
     }
 }
 
@@ -55,7 +61,12 @@ pub struct Config {
     pub config: Option<PathBuf>,
     /// Name of this node, unique in the cluster; a trailing number (as in `meta-2`) becomes its Raft id and must be at
     /// least 1; otherwise the id is a hash of the name
-    #[arg(long, env = "DFS_META_NAME", default_value = "meta-1", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "DFS_META_NAME",
+        default_value = "meta-1",
+        value_name = "NAME"
+    )]
     pub name: String,
     /// Address to listen on
     #[arg(long, env = "DFS_META_LISTEN", default_value_t = default_listen(), value_name = "IP:PORT")]
@@ -67,11 +78,22 @@ pub struct Config {
     #[arg(long, env = "DFS_META_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
     /// All metadata nodes, including this one: 1, 3 or 5 [default: only this one]
-    #[arg(long, env = "DFS_META_PEERS", value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
+    #[arg(
+        long,
+        env = "DFS_META_PEERS",
+        value_delimiter = ',',
+        value_name = "NAME=HOST:PORT,..."
+    )]
     pub peers: Vec<Peer>,
     /// Metadata nodes of an existing cluster; `dfsctl meta add` then adds this node to it. It never forms a cluster
     /// itself
-    #[arg(long, env = "DFS_META_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...", conflicts_with = "peers")]
+    #[arg(
+        long,
+        env = "DFS_META_JOIN",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,...",
+        conflicts_with = "peers"
+    )]
     pub join: Vec<String>,
     /// Copies of each chunk, used when the cluster is formed; `dfsctl replication set` changes it later
     #[arg(long, env = "DFS_META_REPLICATION", default_value_t = 3, value_name = "N",
@@ -82,25 +104,60 @@ pub struct Config {
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub write_quorum: Option<u32>,
     /// Chunk size, 64K to 64M; fixed when the cluster is formed
-    #[arg(long, env = "DFS_META_CHUNK_SIZE", default_value = "4M", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "DFS_META_CHUNK_SIZE",
+        default_value = "4M",
+        value_name = "SIZE"
+    )]
     pub chunk_size: ByteSize,
     /// How often storage nodes report
-    #[arg(long, env = "DFS_META_HEARTBEAT", default_value = "3s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_HEARTBEAT",
+        default_value = "3s",
+        value_name = "TIME"
+    )]
     pub heartbeat: Span,
     /// Silence after which a storage node is avoided
-    #[arg(long, env = "DFS_META_SUSPECT", default_value = "10s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_SUSPECT",
+        default_value = "10s",
+        value_name = "TIME"
+    )]
     pub suspect: Span,
     /// Silence after which the copies on a storage node count as lost
-    #[arg(long, env = "DFS_META_DEAD", default_value = "30s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_DEAD",
+        default_value = "30s",
+        value_name = "TIME"
+    )]
     pub dead: Span,
     /// How often the metadata leader sends heartbeats to the other metadata nodes
-    #[arg(long, env = "DFS_META_RAFT_HEARTBEAT", default_value = "100ms", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_RAFT_HEARTBEAT",
+        default_value = "100ms",
+        value_name = "TIME"
+    )]
     pub raft_heartbeat: Span,
     /// Shortest silence of the leader after which another node stands for election
-    #[arg(long, env = "DFS_META_ELECTION_MIN", default_value = "400ms", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_ELECTION_MIN",
+        default_value = "400ms",
+        value_name = "TIME"
+    )]
     pub election_min: Span,
     /// Longest silence of the leader after which another node stands for election
-    #[arg(long, env = "DFS_META_ELECTION_MAX", default_value = "800ms", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_ELECTION_MAX",
+        default_value = "800ms",
+        value_name = "TIME"
+    )]
     pub election_max: Span,
     /// Least number of log entries between two snapshots; from a million files on there are more
     #[arg(long, env = "DFS_META_SNAPSHOT_THRESHOLD", default_value_t = 8192, value_name = "N",
@@ -111,28 +168,63 @@ pub struct Config {
           value_parser = clap::value_parser!(u64).range(10..))]
     pub log_keep: u64,
     /// Size at which a new log file is started, 64K to 1G; purged entries free space one whole file at a time
-    #[arg(long, env = "DFS_META_LOG_FILE_SIZE", default_value = "16M", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "DFS_META_LOG_FILE_SIZE",
+        default_value = "16M",
+        value_name = "SIZE"
+    )]
     pub log_file_size: ByteSize,
     /// Silence after which a client's session ends
-    #[arg(long, env = "DFS_META_SESSION_LEASE", default_value = "60s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_SESSION_LEASE",
+        default_value = "60s",
+        value_name = "TIME"
+    )]
     pub session_lease: Span,
     /// Minimum time before the space of replaced or removed content is freed; longer while a client has it open
-    #[arg(long, env = "DFS_META_GC_GRACE", default_value = "60s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_GC_GRACE",
+        default_value = "60s",
+        value_name = "TIME"
+    )]
     pub gc_grace: Span,
     /// How long removed and replaced content can be restored; 0 keeps nothing. Used when the cluster is formed; `dfsctl
     /// trash retention` changes it later
-    #[arg(long, env = "DFS_META_TRASH_RETENTION", default_value = "24h", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_TRASH_RETENTION",
+        default_value = "24h",
+        value_name = "TIME"
+    )]
     pub trash_retention: Span,
     /// How long storage nodes must have been stable before a surplus copy is deleted
-    #[arg(long, env = "DFS_META_TRIM_GRACE", default_value = "60s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_TRIM_GRACE",
+        default_value = "60s",
+        value_name = "TIME"
+    )]
     pub trim_grace: Span,
     /// How long a chunk that belongs to no file is kept in case its writer still publishes it; at least twice
     /// --session-lease
-    #[arg(long, env = "DFS_META_UNKNOWN_GRACE", default_value = "10m", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_UNKNOWN_GRACE",
+        default_value = "10m",
+        value_name = "TIME"
+    )]
     pub unknown_grace: Span,
     /// Delay after a leader change before full inventories are requested; the requests are spread over the same length
     /// of time again
-    #[arg(long, env = "DFS_META_INVENTORY_DELAY", default_value = "2m", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_META_INVENTORY_DELAY",
+        default_value = "2m",
+        value_name = "TIME"
+    )]
     pub inventory_delay: Span,
     /// Threads for network and protocol; raise this only if one thread cannot keep up
     #[arg(long, env = "DFS_META_WORKER_THREADS", default_value_t = 1, value_name = "N",
@@ -142,7 +234,12 @@ pub struct Config {
     #[arg(long, env = "DFS_META_METRICS", value_name = "IP:PORT")]
     pub metrics: Option<SocketAddr>,
     /// Log filter, in the syntax of the Rust crate tracing-subscriber
-    #[arg(long, env = "DFS_META_LOG", default_value = "info", value_name = "FILTER")]
+    #[arg(
+        long,
+        env = "DFS_META_LOG",
+        default_value = "info",
+        value_name = "FILTER"
+    )]
     pub log: String,
     /// Log format
     #[arg(long, env = "DFS_META_LOG_FORMAT", default_value = "text", value_enum)]
@@ -166,22 +263,34 @@ impl Config {
     /// A mistake, or a call for help; [`ParseError::exit`] tells the user.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
         let config = Self::from_arg_matches(&parse(command(), args)?)?;
-        config.check().map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
+        config
+            .check()
+            .map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
         Ok(config)
     }
 
     /// The address that others use.
     #[must_use]
     pub fn advertised(&self) -> String {
-        self.advertise.clone().unwrap_or_else(|| self.listen.to_string())
+        self.advertise
+            .clone()
+            .unwrap_or_else(|| self.listen.to_string())
     }
 
     /// Settings of the consensus group.
     #[must_use]
     pub fn raft(&self) -> raft::Settings {
-        let member = |name: &str, address: String| Member { raft_id: raft_id(name), name: name.to_owned(), address };
+        let member = |name: &str, address: String| Member {
+            raft_id: raft_id(name),
+            name: name.to_owned(),
+            address,
+        };
         let me = member(&self.name, self.advertised());
-        let mut peers: Vec<_> = self.peers.iter().map(|peer| member(&peer.name, peer.address.clone())).collect();
+        let mut peers: Vec<_> = self
+            .peers
+            .iter()
+            .map(|peer| member(&peer.name, peer.address.clone()))
+            .collect();
         if peers.is_empty() {
             peers.push(me.clone());
         }
@@ -230,23 +339,44 @@ impl Config {
         for address in &self.join {
             check_address(address).map_err(|error| format!("--join: {error}"))?;
         }
-        if let Some(quorum) = self.write_quorum.filter(|quorum| *quorum > self.replication) {
-            return Err(format!("--write-quorum {quorum} is more than --replication {}", self.replication));
+        if let Some(quorum) = self
+            .write_quorum
+            .filter(|quorum| *quorum > self.replication)
+        {
+            return Err(format!(
+                "--write-quorum {quorum} is more than --replication {}",
+                self.replication
+            ));
         }
         if !(u64::from(CHUNK_SIZE_MIN)..=u64::from(CHUNK_SIZE_MAX)).contains(&self.chunk_size.0) {
-            return Err(format!("--chunk-size {} is not between 64K and 64M", self.chunk_size));
+            return Err(format!(
+                "--chunk-size {} is not between 64K and 64M",
+                self.chunk_size
+            ));
         }
         if !(LOG_FILE_SIZE_MIN..=LOG_FILE_SIZE_MAX).contains(&self.log_file_size.0) {
-            return Err(format!("--log-file-size {} is not between 64K and 1G", self.log_file_size));
+            return Err(format!(
+                "--log-file-size {} is not between 64K and 1G",
+                self.log_file_size
+            ));
         }
         if self.heartbeat.0.is_zero() || self.suspect.0 < self.heartbeat.0 * 2 {
-            return Err(format!("--suspect {} must be at least twice --heartbeat {}", self.suspect, self.heartbeat));
+            return Err(format!(
+                "--suspect {} must be at least twice --heartbeat {}",
+                self.suspect, self.heartbeat
+            ));
         }
         if self.dead.0 <= self.suspect.0 {
-            return Err(format!("--dead {} must be longer than --suspect {}", self.dead, self.suspect));
+            return Err(format!(
+                "--dead {} must be longer than --suspect {}",
+                self.dead, self.suspect
+            ));
         }
         if self.session_lease.0 < Duration::from_secs(1) {
-            return Err(format!("--session-lease {} is too short: at least 1s", self.session_lease));
+            return Err(format!(
+                "--session-lease {} is too short: at least 1s",
+                self.session_lease
+            ));
         }
         self.raft().check()
     }
@@ -270,11 +400,18 @@ impl Config {
             return Err("--peers names a node, its number or its address twice".into());
         }
         let Some(me) = self.peers.iter().find(|peer| peer.name == self.name) else {
-            return Err(format!("--peers must name this node too: {}={}", self.name, self.advertised()));
+            return Err(format!(
+                "--peers must name this node too: {}={}",
+                self.name,
+                self.advertised()
+            ));
         };
         if me.address != self.advertised() {
-            let (there, here) = (&me.address, self.advertised());
-            return Err(format!("--peers says that this node is at {there}, --advertise says {here}"));
+            let there = &me.address;
+            let here = self.advertised();
+            return Err(format!(
+                "--peers says that this node is at {there}, --advertise says {here}"
+            ));
         }
         Ok(())
     }
@@ -283,10 +420,14 @@ impl Config {
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let good = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
     if name.is_empty() || name.len() > 255 || !name.chars().all(good) {
-        return Err(format!("{name:?} is not a valid name: use letters, digits, '-', '_' and '.'"));
+        return Err(format!(
+            "{name:?} is not a valid name: use letters, digits, '-', '_' and '.'"
+        ));
     }
     if raft_id(name) == 0 {
-        return Err(format!("{name:?}: the number at the end is the node's id in the group, and they count from 1"));
+        return Err(format!(
+            "{name:?}: the number at the end is the node's id in the group, and they count from 1"
+        ));
     }
     Ok(())
 }
@@ -295,7 +436,9 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 /// not change while the node exists, so it follows from nothing else.
 #[must_use]
 pub fn raft_id(name: &str) -> u64 {
-    let number = name.rsplit_once('-').filter(|(_, digits)| digits.bytes().all(|b| b.is_ascii_digit()));
+    let number = name
+        .rsplit_once('-')
+        .filter(|(_, digits)| digits.bytes().all(|b| b.is_ascii_digit()));
     if let Some(id) = number.and_then(|(_, digits)| digits.parse().ok()) {
         return id;
     }
@@ -318,9 +461,15 @@ mod tests {
         command().debug_assert();
         let settings = load(&[]).unwrap().raft();
         assert_eq!(settings.peers, std::slice::from_ref(&settings.me));
-        assert_eq!((settings.me.raft_id, settings.me.address.as_str()), (1, "127.0.0.1:4001"));
+        assert_eq!(
+            (settings.me.raft_id, settings.me.address.as_str()),
+            (1, "127.0.0.1:4001")
+        );
         assert_eq!(settings.cluster, fsm::Settings::default());
-        assert_eq!(raft::Settings::lease(settings.vote_silence()), Duration::from_millis(300));
+        assert_eq!(
+            raft::Settings::lease(settings.vote_silence()),
+            Duration::from_millis(300)
+        );
     }
 
     #[test]
@@ -333,17 +482,38 @@ mod tests {
             (&["--advertise", "h:0"], "--advertise"),
             (&["--name", "a b"], "--name"),
             (&["--name", "meta-0"], "--name"),
-            (&["--peers", "meta-1=a:1,meta-2=b:1,meta-3=c:1,meta-4=d:1"], "1, 3 or 5"),
-            (&["--peers", "meta-1=a:1,meta-2=b:1,meta-3=c:1,meta-4=d:1,meta-5=e:1,meta-6=f:1,meta-7=g:1"], "1, 3 or 5"),
+            (
+                &["--peers", "meta-1=a:1,meta-2=b:1,meta-3=c:1,meta-4=d:1"],
+                "1, 3 or 5",
+            ),
+            (
+                &[
+                    "--peers",
+                    "meta-1=a:1,meta-2=b:1,meta-3=c:1,meta-4=d:1,meta-5=e:1,meta-6=f:1,meta-7=g:1",
+                ],
+                "1, 3 or 5",
+            ),
             (&["--peers", "meta-1"], "--peers"),
-            (&["--peers", "meta-1=127.0.0.1:4001,meta-2=h:1"], "1, 3 or 5"),
+            (
+                &["--peers", "meta-1=127.0.0.1:4001,meta-2=h:1"],
+                "1, 3 or 5",
+            ),
             (&["--peers", "meta-2=h:1"], "must name this node"),
             (&["--peers", "meta-1=h:1"], "--advertise says"),
-            (&["--peers", "meta-1=127.0.0.1:4001,x-1=h:1,meta-3=h:2"], "twice"),
+            (
+                &["--peers", "meta-1=127.0.0.1:4001,x-1=h:1,meta-3=h:2"],
+                "twice",
+            ),
             (&["--join", "nowhere"], "--join"),
-            (&["--join", "h:1", "--peers", "meta-1=127.0.0.1:4001"], "--join"),
+            (
+                &["--join", "h:1", "--peers", "meta-1=127.0.0.1:4001"],
+                "--join",
+            ),
             (&["--replication", "0"], "--replication"),
-            (&["--replication", "2", "--write-quorum", "3"], "--write-quorum"),
+            (
+                &["--replication", "2", "--write-quorum", "3"],
+                "--write-quorum",
+            ),
             (&["--chunk-size", "1K"], "--chunk-size"),
             (&["--suspect", "4s"], "--suspect"),
             (&["--dead", "5s"], "--dead"),
@@ -370,9 +540,15 @@ mod tests {
 
     #[test]
     fn every_option_has_an_environment_variable() {
-        for arg in command().get_arguments().filter(|arg| !["help", "version"].contains(&arg.get_id().as_str())) {
+        for arg in command()
+            .get_arguments()
+            .filter(|arg| !["help", "version"].contains(&arg.get_id().as_str()))
+        {
             let env = format!("DFS_META_{}", arg.get_id().as_str().to_uppercase());
-            assert_eq!(arg.get_env().and_then(|env| env.to_str()), Some(env.as_str()));
+            assert_eq!(
+                arg.get_env().and_then(|env| env.to_str()),
+                Some(env.as_str())
+            );
         }
     }
 }

@@ -40,7 +40,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, layout::Replicas, lock::Lock, node::Health};
+use dfs_common::{
+    ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, layout::Replicas, lock::Lock,
+    node::Health,
+};
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -119,11 +122,23 @@ struct Freeable {
 impl Freeable {
     fn of(state: &State, now_ns: i64) -> Self {
         if state.restored().is_some() {
-            return Self { trash: 0, garbage: 0 };
+            return Self {
+                trash: 0,
+                garbage: 0,
+            };
         }
-        let is_young = |(since_ns, _)| now_ns.saturating_sub(since_ns) < FREEING_TIME_MAX.as_nanos() as i64;
-        let (counters, is_young) = (state.counters(), state.garbage().next_back().is_some_and(is_young));
-        Self { trash: counters.trash_copy_bytes, garbage: if is_young { counters.garbage_copy_bytes } else { 0 } }
+        let is_young =
+            |(since_ns, _)| now_ns.saturating_sub(since_ns) < FREEING_TIME_MAX.as_nanos() as i64;
+        let counters = state.counters();
+        let is_young = state.garbage().next_back().is_some_and(is_young);
+        Self {
+            trash: counters.trash_copy_bytes,
+            garbage: if is_young {
+                counters.garbage_copy_bytes
+            } else {
+                0
+            },
+        }
     }
 }
 
@@ -149,9 +164,23 @@ impl Handle {
     #[must_use]
     pub fn new(raft: raft::Handle, settings: Settings) -> Self {
         let leadership = raft.leadership();
-        let (finished, planned, unlocked) = (Notify::new(), Notify::new(), locks::Releases::default());
-        let (soft, recorder) = (Mutex::new(None), events::Recorder::default());
-        Self { inner: Arc::new(Inner { raft, leadership, settings, soft, finished, planned, unlocked, recorder }) }
+        let finished = Notify::new();
+        let planned = Notify::new();
+        let unlocked = locks::Releases::default();
+        let soft = Mutex::new(None);
+        let recorder = events::Recorder::default();
+        Self {
+            inner: Arc::new(Inner {
+                raft,
+                leadership,
+                settings,
+                soft,
+                finished,
+                planned,
+                unlocked,
+                recorder,
+            }),
+        }
     }
 
     /// The settings of the control loops.
@@ -183,17 +212,28 @@ impl Handle {
             .raft
             .read(|state| {
                 state.session(session)?;
-                Some((state.settings(), Freeable::of(state, now_ns), state.nodes().cloned().collect::<Vec<Node>>()))
+                Some((
+                    state.settings(),
+                    Freeable::of(state, now_ns),
+                    state.nodes().cloned().collect::<Vec<Node>>(),
+                ))
             })
             .await?
             .ok_or_else(|| session_expired(session))?;
         let tunables = self.settings();
         self.lead(|soft, now| {
-            avoid.iter().filter(|id| nodes.iter().any(|n| n.id == **id)).for_each(|id| {
-                soft.detector.accuse(*id, detector::Accuser::Client, now);
-            });
+            avoid
+                .iter()
+                .filter(|id| nodes.iter().any(|n| n.id == **id))
+                .for_each(|id| {
+                    soft.detector.accuse(*id, detector::Accuser::Client, now);
+                });
             let mut candidates = soft.candidates(&nodes, tunables.placement_valid, now);
-            let rules = placement::Rules { avoid, local_host, ..rules(settings, tunables) };
+            let rules = placement::Rules {
+                avoid,
+                local_host,
+                ..rules(settings, tunables)
+            };
             let placements = placement::place(&mut candidates, rules, count, &mut soft.rng)
                 .map_err(|error| soft.wait_for_space(error, settings, freeable, now))?;
             for node in placements.iter().flatten() {
@@ -209,7 +249,10 @@ impl Handle {
     /// This node does not lead.
     pub fn no_room(&self, nodes: &[Node]) -> Result<Option<String>, RpcError> {
         let now_ns = self.inner.raft.now_ns();
-        let (settings, freeable) = self.inner.raft.peek(|state| (state.settings(), Freeable::of(state, now_ns)));
+        let (settings, freeable) = self
+            .inner
+            .raft
+            .peek(|state| (state.settings(), Freeable::of(state, now_ns)));
         let tunables = self.settings();
         self.lead(|soft, now| {
             let candidates = soft.candidates(nodes, tunables.placement_valid, now);
@@ -255,8 +298,10 @@ impl Handle {
     /// This node does not lead any more.
     pub fn is_sighted(&self, chunk: ChunkId) -> Result<bool, RpcError> {
         let is_alive = |node: &&Node| node.health == Health::Alive;
-        let alive: Vec<NodeId> =
-            self.inner.raft.peek(|state| state.nodes().filter(is_alive).map(|node| node.id).collect());
+        let alive: Vec<NodeId> = self
+            .inner
+            .raft
+            .peek(|state| state.nodes().filter(is_alive).map(|node| node.id).collect());
         self.lead(|soft, _| alive.iter().any(|node| soft.unknown.contains(*node, chunk)))
     }
 
@@ -280,7 +325,9 @@ impl Handle {
     /// until their grace time is over. If the leader is replaced in the meantime, the inventories find them.
     pub fn left_behind(&self, copies: Vec<(NodeId, ChunkId, FileId)>) {
         let noted = self.lead(|soft, now| {
-            copies.iter().for_each(|(node, chunk, file)| soft.unknown.note(*node, *chunk, *file, now));
+            copies
+                .iter()
+                .for_each(|(node, chunk, file)| soft.unknown.note(*node, *chunk, *file, now));
         });
         if let Err(error) = noted {
             tracing::debug!(%error, "copies that were left behind are found by the inventories");
@@ -298,13 +345,25 @@ impl Handle {
         renewal: sessions::Renewal,
         held: Vec<(InodeId, Lock)>,
     ) -> Result<bool, RpcError> {
-        if !self.inner.raft.read(|state| state.session(session).is_some()).await? {
+        if !self
+            .inner
+            .raft
+            .read(|state| state.session(session).is_some())
+            .await?
+        {
             return Err(session_expired(session));
         }
         let (need_full, refused) = self.lead(|soft, now| {
             let is_first = renewal.full && !soft.sessions.is_heard(session);
             let need_full = soft.sessions.renew(session, renewal, now)?;
-            Ok::<_, RpcError>((need_full, if is_first { soft.locks.claim(session, held) } else { vec![] }))
+            Ok::<_, RpcError>((
+                need_full,
+                if is_first {
+                    soft.locks.claim(session, held)
+                } else {
+                    vec![]
+                },
+            ))
         })??;
         for (ino, lock) in refused {
             tracing::warn!(%session, %ino, pid = lock.pid, "a client claims a lock that somebody else has");
@@ -317,7 +376,12 @@ impl Handle {
     /// # Errors
     /// `SessionExpired`; `Overloaded` if there are too many locks, or while the locks of other clients are not known
     /// yet; or an error of [`raft::Handle::read`].
-    pub async fn take_lock(&self, ino: InodeId, wish: Lock, patience: Duration) -> Result<Option<Lock>, RpcError> {
+    pub async fn take_lock(
+        &self,
+        ino: InodeId,
+        wish: Lock,
+        patience: Duration,
+    ) -> Result<Option<Lock>, RpcError> {
         let deadline = tokio::time::Instant::now() + patience;
         loop {
             let changed = self.inner.unlocked.next(ino);
@@ -325,14 +389,22 @@ impl Handle {
             // Enabled before the check, so that no release in between is missed.
             changed.as_mut().enable();
             let conflict = self.with_locks(wish.owner.session, |soft| match soft.locks.is_full() {
-                true => Err(RpcError::new(ErrorCode::Overloaded, "too many locks are held")),
-                false => Ok((soft.locks.trade_in(ino, &wish), soft.locks.take(ino, wish).err())),
+                true => Err(RpcError::new(
+                    ErrorCode::Overloaded,
+                    "too many locks are held",
+                )),
+                false => Ok((
+                    soft.locks.trade_in(ino, &wish),
+                    soft.locks.take(ino, wish).err(),
+                )),
             });
             let (is_traded, conflict) = conflict.await?;
             if is_traded {
                 self.inner.unlocked.of(ino);
             }
-            let Some(conflict) = conflict else { return Ok(None) };
+            let Some(conflict) = conflict else {
+                return Ok(None);
+            };
             tokio::select! {
                 () = changed => {}
                 () = tokio::time::sleep_until(deadline) => return Ok(Some(conflict)),
@@ -345,7 +417,10 @@ impl Handle {
     /// # Errors
     /// As [`Self::take_lock`].
     pub async fn test_lock(&self, ino: InodeId, wish: Lock) -> Result<Option<Lock>, RpcError> {
-        self.with_locks(wish.owner.session, |soft| Ok(soft.locks.conflict(ino, &wish))).await
+        self.with_locks(wish.owner.session, |soft| {
+            Ok(soft.locks.conflict(ino, &wish))
+        })
+        .await
     }
 
     /// Releases what the owner of `lock` holds in its range.
@@ -368,18 +443,29 @@ impl Handle {
         session: SessionId,
         f: impl FnOnce(&mut Soft) -> Result<R, RpcError>,
     ) -> Result<R, RpcError> {
-        if !self.inner.raft.read(|state| state.session(session).is_some()).await? {
+        if !self
+            .inner
+            .raft
+            .read(|state| state.session(session).is_some())
+            .await?
+        {
             return Err(session_expired(session));
         }
         self.lead(|soft, _| {
             if !soft.locks.is_complete {
-                let all_heard = |state: &State| soft.sessions.all_heard(state.sessions().map(|session| session.id));
+                let all_heard = |state: &State| {
+                    soft.sessions
+                        .all_heard(state.sessions().map(|session| session.id))
+                };
                 soft.locks.is_complete = self.inner.raft.peek(all_heard);
             }
             if soft.locks.is_complete {
                 f(soft)
             } else {
-                Err(RpcError::new(ErrorCode::Overloaded, "some clients have not told the new leader their locks yet"))
+                Err(RpcError::new(
+                    ErrorCode::Overloaded,
+                    "some clients have not told the new leader their locks yet",
+                ))
             }
         })?
     }
@@ -399,7 +485,10 @@ impl Handle {
     pub fn held(&self) -> Result<Held, RpcError> {
         self.lead(|soft, _| Held {
             pinned: soft.pinned,
-            holder: soft.pinned.oldest.and_then(|(_, file)| soft.sessions.holders(file).first().copied()),
+            holder: soft
+                .pinned
+                .oldest
+                .and_then(|(_, file)| soft.sessions.holders(file).first().copied()),
             unknown: soft.unknown.len() as u64,
             given_up: soft.given_up,
         })
@@ -420,13 +509,25 @@ impl Handle {
     pub fn readers(&self, files: &[FileId]) -> Result<Vec<(FileId, SessionId)>, RpcError> {
         self.lead(|soft, _| {
             let sessions = &soft.sessions;
-            files.iter().flat_map(|file| sessions.holders(*file).into_iter().map(|holder| (*file, holder))).collect()
+            files
+                .iter()
+                .flat_map(|file| {
+                    sessions
+                        .holders(*file)
+                        .into_iter()
+                        .map(|holder| (*file, holder))
+                })
+                .collect()
         })
     }
 
     /// Proposes `command` and waits until it is applied. A refusal becomes an error.
     pub(crate) async fn apply(&self, command: Command) -> Result<Reply, RpcError> {
-        self.inner.raft.propose(command).await?.map_err(|refusal| RpcError::new(refusal.code, refusal.message))
+        self.inner
+            .raft
+            .propose(command)
+            .await?
+            .map_err(|refusal| RpcError::new(refusal.code, refusal.message))
     }
 
     /// Runs `f` on the soft state of the current leadership. The state of an earlier leadership is replaced by a new
@@ -442,7 +543,9 @@ impl Handle {
         if guard.as_ref().is_some_and(|soft| soft.term != term) {
             *guard = None;
         }
-        let soft = guard.get_or_insert_with(|| Soft::new(term, self.inner.raft.now_ns(), &self.inner.settings, now));
+        let soft = guard.get_or_insert_with(|| {
+            Soft::new(term, self.inner.raft.now_ns(), &self.inner.settings, now)
+        });
         soft.listen(now);
         Ok(f(soft, now))
     }
@@ -460,17 +563,27 @@ impl Handle {
             let node = state.node(node).filter(|node| node.is_member())?;
             Some((node.health, node.is_excused(now_ns)))
         });
-        let Some((from, excused)) = agreed else { return Ok(()) };
-        let Some(health) = self.lead(|soft, now| soft.detector.judge(node, from, excused, now))? else { return Ok(()) };
+        let Some((from, excused)) = agreed else {
+            return Ok(());
+        };
+        let Some(health) = self.lead(|soft, now| soft.detector.judge(node, from, excused, now))?
+        else {
+            return Ok(());
+        };
         let silent = self.lead(|soft, now| soft.detector.silence(node, now))?;
-        match self.apply(Command::SetNodeHealth { node, health, from }).await {
+        match self
+            .apply(Command::SetNodeHealth { node, health, from })
+            .await
+        {
             Ok(_) => {}
             // An administrator or a concurrent heartbeat was faster.
             Err(error) if error.code == ErrorCode::Stale => return Ok(()),
             Err(error) => return Err(error),
         }
         match health {
-            Health::Dead => tracing::warn!(%node, %from, ?silent, "storage node is dead: replacing its copies"),
+            Health::Dead => {
+                tracing::warn!(%node, %from, ?silent, "storage node is dead: replacing its copies")
+            }
             Health::Alive | Health::Suspect => {
                 tracing::info!(%node, %from, to = %health, ?silent, "storage node changed state");
             }
@@ -488,5 +601,8 @@ impl Handle {
 }
 
 fn session_expired(session: SessionId) -> RpcError {
-    RpcError::new(ErrorCode::SessionExpired, format!("session {session} has ended"))
+    RpcError::new(
+        ErrorCode::SessionExpired,
+        format!("session {session} has ended"),
+    )
 }

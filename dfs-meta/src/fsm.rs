@@ -59,7 +59,8 @@ pub use admin::{Action, Impact, check_decision};
 pub use change::Change;
 pub(crate) use command::decode_whole;
 pub use command::{
-    Batch, Command, CommittedChunk, Op, Outcome, RULES, Receipt, Refusal, RepairLimits, Reply, Settings,
+    Batch, Command, CommittedChunk, Op, Outcome, RULES, Receipt, Refusal, RepairLimits, Reply,
+    Settings,
 };
 pub use event::{Event, Fact, Severity};
 pub use holders::Holders;

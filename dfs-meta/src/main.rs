@@ -43,11 +43,13 @@ fn ended(result: anyhow::Result<()>) -> ExitCode {
 
 /// The error and its causes, each once, because the text of many errors already contains their cause.
 fn format_chain(error: &anyhow::Error) -> String {
-    error.chain().fold(String::new(), |text, cause| match cause.to_string() {
-        cause if text.is_empty() => cause,
-        cause if text.contains(&cause) => text,
-        cause => format!("{text}: {cause}"),
-    })
+    error
+        .chain()
+        .fold(String::new(), |text, cause| match cause.to_string() {
+            cause if text.is_empty() => cause,
+            cause if text.contains(&cause) => text,
+            cause => format!("{text}: {cause}"),
+        })
 }
 
 fn run(config: &Config, armed: Option<crash::Armed>) -> anyhow::Result<()> {
@@ -71,13 +73,20 @@ fn run(config: &Config, armed: Option<crash::Armed>) -> anyhow::Result<()> {
 
 fn start_log(config: &Config) -> anyhow::Result<()> {
     let mut directives = config.log.clone();
-    for library in QUIET_LIBRARIES.iter().filter(|library| !config.log.contains(**library)) {
+    for library in QUIET_LIBRARIES
+        .iter()
+        .filter(|library| !config.log.contains(**library))
+    {
         directives.push_str(&format!(",{library}=off"));
     }
-    let filter = EnvFilter::try_new(&directives).with_context(|| format!("--log {:?} is invalid", config.log))?;
+    let filter = EnvFilter::try_new(&directives)
+        .with_context(|| format!("--log {:?} is invalid", config.log))?;
     // tracing-subscriber would report a log that cannot be written (full disk) with eprintln, which then panics and
     // ends the process.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .log_internal_errors(false);
     match config.log_format {
         LogFormat::Text => log.with_ansi(false).init(),
         LogFormat::Json => log.json().init(),

@@ -76,7 +76,8 @@ fn epochs() -> clap::builder::RangedU64ValueParser {
 /// Whether the arguments (with the program's name) are for this module.
 #[must_use]
 pub fn is_asked(args: &[std::ffi::OsString]) -> bool {
-    args.get(1).is_some_and(|verb| verb == "restore" || verb == "rescue")
+    args.get(1)
+        .is_some_and(|verb| verb == "restore" || verb == "rescue")
 }
 
 /// Runs `restore` or `rescue` to its end. `args` starts with the name of the program. Help and mistakes in the
@@ -87,43 +88,82 @@ pub fn is_asked(args: &[std::ffi::OsString]) -> bool {
 /// The message is for the administrator.
 pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
     let offline = Offline::parse_from(args);
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
     match offline.verb {
-        Verb::Restore { from, data_dir, name, advertise, epoch_above, json } => {
+        Verb::Restore {
+            from,
+            data_dir,
+            name,
+            advertise,
+            epoch_above,
+            json,
+        } => {
             check_name(&name).map_err(|error| anyhow::anyhow!("--name: {error}"))?;
             check_address(&advertise).map_err(|error| anyhow::anyhow!("--advertise: {error}"))?;
-            let me = Member { raft_id: raft_id(&name), name, address: advertise };
+            let me = Member {
+                raft_id: raft_id(&name),
+                name,
+                address: advertise,
+            };
             let restored = runtime.block_on(restore(&from, &data_dir, &me, epoch_above))?;
             print_restored(restored, &data_dir, &me, json);
             Ok(())
         }
-        Verb::Rescue { data_dir, advertise, confirm, epoch_above } => {
+        Verb::Rescue {
+            data_dir,
+            advertise,
+            confirm,
+            epoch_above,
+        } => {
             if let Some(address) = &advertise {
                 check_address(address).map_err(|error| anyhow::anyhow!("--advertise: {error}"))?;
             }
-            run_rescue(&runtime, &data_dir, advertise.as_deref(), confirm, epoch_above)
+            run_rescue(
+                &runtime,
+                &data_dir,
+                advertise.as_deref(),
+                confirm,
+                epoch_above,
+            )
         }
     }
 }
 
 fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json: bool) {
     if json {
-        let document =
-            serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": head });
+        let document = serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": head });
         println!("{document}");
         return;
     }
-    println!("restored cluster {} into {}, epoch {epoch}", head.cluster_id, data_dir.display());
-    println!("  the tree is as of {} ({} ago)", utc(head.created_ns), ago(head.created_ns));
-    println!("  {} files and directories, {} chunks, {} storage nodes", head.inodes, head.chunks, head.nodes);
+    println!(
+        "restored cluster {} into {}, epoch {epoch}",
+        head.cluster_id,
+        data_dir.display()
+    );
+    println!(
+        "  the tree is as of {} ({} ago)",
+        utc(head.created_ns),
+        ago(head.created_ns)
+    );
+    println!(
+        "  {} files and directories, {} chunks, {} storage nodes",
+        head.inodes, head.chunks, head.nodes
+    );
     if head.pending > 0 {
-        println!("  {} files were being written at that time; they are not in it", head.pending);
+        println!(
+            "  {} files were being written at that time; they are not in it",
+            head.pending
+        );
     }
     println!(
         "lost: every change of the tree since then. Content that was removed since may be missing; `dfsctl status` tells."
     );
-    println!("kept: chunks that were written since then stay on the storage nodes until `dfsctl meta restore-finish`.");
+    println!(
+        "kept: chunks that were written since then stay on the storage nodes until `dfsctl meta restore-finish`."
+    );
     println!("next: see that no metadata node of the former cluster runs, then");
     println!(
         "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {} --data-dir {} ...",
@@ -131,7 +171,9 @@ fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json
         me.address,
         data_dir.display()
     );
-    println!("  the storage nodes find it by their --meta; add more metadata nodes with `dfsctl meta add`");
+    println!(
+        "  the storage nodes find it by their --meta; add more metadata nodes with `dfsctl meta add`"
+    );
 }
 
 fn run_rescue(
@@ -147,7 +189,10 @@ fn run_rescue(
     let epoch = runtime.block_on(rescue(data_dir, advertise, epoch_above))?;
     let me = &found.me;
     let address = advertise.unwrap_or(&me.address);
-    println!("{} is the only metadata node now, epoch {epoch}. Next:", me.name);
+    println!(
+        "{} is the only metadata node now, epoch {epoch}. Next:",
+        me.name
+    );
     println!(
         "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {address} --data-dir {} ...",
         me.name,
@@ -162,28 +207,63 @@ fn run_rescue(
 
 /// What is left on the surviving node, and what a rescue may lose.
 fn print_remains(found: &Remains) {
-    let others: Vec<_> = found.voters.iter().filter(|name| **name != found.me.name).map(String::as_str).collect();
-    println!("metadata node {} of cluster {}", found.me.name, found.cluster);
-    println!("  other metadata nodes: {}", if others.is_empty() { "none".into() } else { others.join(", ") });
-    println!("  its log ends with entry {} of term {}", found.last_index, found.last_term);
-    println!("  of these, {} are known to be agreed on; the rest is kept too", found.committed_index);
+    let others: Vec<_> = found
+        .voters
+        .iter()
+        .filter(|name| **name != found.me.name)
+        .map(String::as_str)
+        .collect();
+    println!(
+        "metadata node {} of cluster {}",
+        found.me.name, found.cluster
+    );
+    println!(
+        "  other metadata nodes: {}",
+        if others.is_empty() {
+            "none".into()
+        } else {
+            others.join(", ")
+        }
+    );
+    println!(
+        "  its log ends with entry {} of term {}",
+        found.last_index, found.last_term
+    );
+    println!(
+        "  of these, {} are known to be agreed on; the rest is kept too",
+        found.committed_index
+    );
     for damage in &found.damage {
         println!("  damaged: {damage}");
     }
     if let Some((first, last)) = found.lost {
         println!("  lost by this: the changes in entries {first} to {last}, which it once had");
     }
-    println!("  its last change is of {} ({} ago)", utc(found.last_ns), ago(found.last_ns));
-    println!("  {} files and directories, {} chunks", found.inodes, found.chunks);
+    println!(
+        "  its last change is of {} ({} ago)",
+        utc(found.last_ns),
+        ago(found.last_ns)
+    );
+    println!(
+        "  {} files and directories, {} chunks",
+        found.inodes, found.chunks
+    );
     if !found.complete {
-        println!("  it was still being filled: it may lack entries that it had acknowledged before");
+        println!(
+            "  it was still being filled: it may lack entries that it had acknowledged before"
+        );
     }
     println!(
         "what may be lost: every change that the other nodes agreed on after entry {}, without this one:",
         found.last_index
     );
-    println!("files made, replaced, renamed or removed after {}.", utc(found.last_ns));
-    println!("If one of the others can be brought back with its data, do that instead: nothing is lost then.");
+    println!(
+        "files made, replaced, renamed or removed after {}.",
+        utc(found.last_ns)
+    );
+    println!(
+        "If one of the others can be brought back with its data, do that instead: nothing is lost then."
+    );
 }
 
 /// The index proves that a person has read what [`print_remains`] printed. It is asked for unless `confirm` gives it.
@@ -199,8 +279,12 @@ fn check_confirmation(found: &Remains, confirm: Option<u64>) -> anyhow::Result<(
             print!("type the index of the last entry to go on: ");
             std::io::stdout().flush().context("standard output")?;
             let mut line = String::new();
-            std::io::stdin().read_line(&mut line).context("standard input")?;
-            line.trim().parse().context("nothing was changed: that is no index")?
+            std::io::stdin()
+                .read_line(&mut line)
+                .context("standard input")?;
+            line.trim()
+                .parse()
+                .context("nothing was changed: that is no index")?
         }
     };
     if typed != found.last_index {
@@ -216,7 +300,10 @@ fn utc(unix_ns: i64) -> String {
 
 fn ago(unix_ns: i64) -> String {
     let then = UNIX_EPOCH + Duration::from_nanos(u64::try_from(unix_ns).unwrap_or(0));
-    let seconds = SystemTime::now().duration_since(then).unwrap_or_default().as_secs();
+    let seconds = SystemTime::now()
+        .duration_since(then)
+        .unwrap_or_default()
+        .as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),

@@ -32,7 +32,9 @@ use dfs_common::{ErrorCode, NodeId, SessionId, node::NodeState};
 use dfs_proto::{
     convert::NodeAddress,
     status::RpcError,
-    v1::{admin_service_server::AdminServiceServer, metadata_service_server::MetadataServiceServer},
+    v1::{
+        admin_service_server::AdminServiceServer, metadata_service_server::MetadataServiceServer,
+    },
 };
 use tokio::sync::Semaphore;
 use tonic::transport::{Server, server::Router};
@@ -59,16 +61,28 @@ pub struct Service {
 impl Service {
     fn new(raft: raft::Handle, control: control::Handle) -> Self {
         let long_layouts = Arc::new(Semaphore::new(LONG_LAYOUTS_MAX));
-        Self { raft, control, risks: risks::Counting::new(), long_layouts }
+        Self {
+            raft,
+            control,
+            risks: risks::Counting::new(),
+            long_layouts,
+        }
     }
 }
 
 /// Adds the services of this module to a server.
 #[must_use]
-pub fn add<L: Clone>(server: &mut Server<L>, raft: raft::Handle, control: control::Handle) -> Router<L> {
+pub fn add<L: Clone>(
+    server: &mut Server<L>,
+    raft: raft::Handle,
+    control: control::Handle,
+) -> Router<L> {
     let service = Service::new(raft, control);
     server
-        .add_service(MetadataServiceServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(
+            MetadataServiceServer::new(service.clone())
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
         .add_service(AdminServiceServer::new(service))
 }
 

@@ -26,7 +26,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// Cannot listen on the address.
-    #[error("cannot listen on {address}: {source}. Is another process using the port? Choose another with --listen")]
+    #[error(
+        "cannot listen on {address}: {source}. Is another process using the port? Choose another with --listen"
+    )]
     Listen {
         /// The address from `--listen`.
         address: String,
@@ -64,7 +66,10 @@ impl Server {
     ///
     /// # Errors
     /// As [`Server::start`].
-    pub fn start_with(config: &Config, tunables: control::Settings) -> BoxFuture<'_, Result<Self, ServerError>> {
+    pub fn start_with(
+        config: &Config,
+        tunables: control::Settings,
+    ) -> BoxFuture<'_, Result<Self, ServerError>> {
         Box::pin(Self::begin(config, tunables))
     }
 
@@ -73,7 +78,10 @@ impl Server {
         // The port comes first: a second process with the same settings must not touch anything.
         let listener = transport::listen(address)
             .await
-            .map_err(|source| ServerError::Listen { address: address.to_string(), source })?;
+            .map_err(|source| ServerError::Listen {
+                address: address.to_string(),
+                source,
+            })?;
         let node = Node::start(config.raft()).await?;
         let cancel = CancellationToken::new();
         let control = control::Handle::new(node.handle(), tunables);
@@ -81,15 +89,29 @@ impl Server {
         let calls = Calls::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
         if let Some(address) = config.metrics {
-            tokio::spawn(metrics::serve(address, registry, cancel.clone().cancelled_owned()));
+            tokio::spawn(metrics::serve(
+                address,
+                registry,
+                cancel.clone().cancelled_owned(),
+            ));
         }
-        let router = rpc::add(&mut transport::server().layer(calls), node.handle(), control.clone())
-            .add_service(node.service().into_server());
+        let router = rpc::add(
+            &mut transport::server().layer(calls),
+            node.handle(),
+            control.clone(),
+        )
+        .add_service(node.service().into_server());
         let stop = cancel.clone().cancelled_owned();
-        let serving = tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
+        let serving =
+            tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
         let control = tokio::spawn(control::run(control, cancel.clone()));
         tracing::info!(name = config.name, %address, version = env!("CARGO_PKG_VERSION"), "dfs-meta serves");
-        Ok(Self { node, serving, control, cancel })
+        Ok(Self {
+            node,
+            serving,
+            control,
+            cancel,
+        })
     }
 
     /// The consensus group, for tests that inspect it.
@@ -118,19 +140,30 @@ impl Server {
 
     async fn end(mut self) {
         let raft = self.node.handle();
-        if raft.leadership().borrow().is_leader && raft.members().iter().filter(|member| member.voter).count() > 1 {
+        if raft.leadership().borrow().is_leader
+            && raft.members().iter().filter(|member| member.voter).count() > 1
+        {
             match tokio::time::timeout(HAND_OVER_TIMEOUT, raft.hand_over(None)).await {
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) => tracing::info!(%error, "stopping without handing the leadership over"),
+                Ok(Err(error)) => {
+                    tracing::info!(%error, "stopping without handing the leadership over")
+                }
                 Err(_) => tracing::info!("stopping without handing the leadership over"),
             }
         }
         self.cancel.cancel();
-        if !self.serving.is_finished() && tokio::time::timeout(DRAIN_TIMEOUT, &mut self.serving).await.is_err() {
+        if !self.serving.is_finished()
+            && tokio::time::timeout(DRAIN_TIMEOUT, &mut self.serving)
+                .await
+                .is_err()
+        {
             // Streams of clients and peers end with the process.
             self.serving.abort();
         }
-        if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.control).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.control)
+            .await
+            .is_err()
+        {
             self.control.abort();
             // They may be waiting for a majority that no longer answers. The next leader continues their work.
             tracing::info!("the control loops did not stop in time and were cut off");

@@ -161,7 +161,9 @@ impl StoreError {
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::Io { path, source } => io::Error::new(source.kind(), format!("{}: {source}", path.display())),
+            StoreError::Io { path, source } => {
+                io::Error::new(source.kind(), format!("{}: {source}", path.display()))
+            }
             other => io::Error::new(io::ErrorKind::InvalidData, other),
         }
     }

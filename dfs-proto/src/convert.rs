@@ -4,7 +4,8 @@ pub mod disk;
 
 use bytes::Bytes;
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, Layout, NodeId, SessionId, SetAttr, SetTime,
+    Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, Layout, NodeId, SessionId,
+    SetAttr, SetTime,
     layout::Replicas,
     lock::{Class, Kind, Lock, Owner},
     node::NodeState,
@@ -90,10 +91,31 @@ pub fn lock(session: SessionId, wire: &v1::FileLock) -> Result<(InodeId, Lock), 
     if wire.start > wire.end {
         return Err(malformed("range of a lock"));
     }
-    let class = if wire.record { Class::Record } else { Class::Whole };
-    let kind = if wire.exclusive { Kind::Exclusive } else { Kind::Shared };
-    let owner = Owner { session, number: wire.owner };
-    Ok((InodeId(wire.ino), Lock { class, owner, kind, start: wire.start, end: wire.end, pid: wire.pid }))
+    let class = if wire.record {
+        Class::Record
+    } else {
+        Class::Whole
+    };
+    let kind = if wire.exclusive {
+        Kind::Exclusive
+    } else {
+        Kind::Shared
+    };
+    let owner = Owner {
+        session,
+        number: wire.owner,
+    };
+    Ok((
+        InodeId(wire.ino),
+        Lock {
+            class,
+            owner,
+            kind,
+            start: wire.start,
+            end: wire.end,
+            pid: wire.pid,
+        },
+    ))
 }
 
 /// Converts a lock to the wire.
@@ -181,7 +203,10 @@ impl From<&Attr> for v1::Attr {
             ctime_ns: attr.ctime_ns,
             rdev: attr.rdev,
             generation: attr.generation,
-            file_id: attr.file_id.map(|id| id_bytes(id.as_bytes())).unwrap_or_default(),
+            file_id: attr
+                .file_id
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
         }
     }
 }
@@ -203,7 +228,11 @@ impl TryFrom<v1::Attr> for Attr {
             ctime_ns: wire.ctime_ns,
             rdev: wire.rdev,
             generation: wire.generation,
-            file_id: if wire.file_id.is_empty() { None } else { Some(file_id(&wire.file_id)?) },
+            file_id: if wire.file_id.is_empty() {
+                None
+            } else {
+                Some(file_id(&wire.file_id)?)
+            },
         })
     }
 }
@@ -233,8 +262,19 @@ impl From<&ChunkRef> for v1::ChunkRef {
 
 impl From<&ChunkRef> for v1::CommittedChunk {
     fn from(chunk: &ChunkRef) -> Self {
-        let v1::ChunkRef { chunk_id, length, sha256, replicas } = chunk.into();
-        Self { chunk_id, length, sha256, replicas, slots: 1 }
+        let v1::ChunkRef {
+            chunk_id,
+            length,
+            sha256,
+            replicas,
+        } = chunk.into();
+        Self {
+            chunk_id,
+            length,
+            sha256,
+            replicas,
+            slots: 1,
+        }
     }
 }
 
@@ -268,7 +308,12 @@ impl TryFrom<v1::NodeAddress> for NodeAddress {
     type Error = RpcError;
 
     fn try_from(wire: v1::NodeAddress) -> Result<Self, RpcError> {
-        Ok(Self { id: NodeId(wire.node_id), state: state(wire.state)?, address: wire.address, name: wire.name })
+        Ok(Self {
+            id: NodeId(wire.node_id),
+            state: state(wire.state)?,
+            address: wire.address,
+            name: wire.name,
+        })
     }
 }
 
@@ -287,7 +332,12 @@ impl From<&NodeAddress> for v1::NodeAddress {
 #[must_use]
 pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
     match layout {
-        Layout::Replicated { file_id, size, chunk_size, chunks } => v1::Layout {
+        Layout::Replicated {
+            file_id,
+            size,
+            chunk_size,
+            chunks,
+        } => v1::Layout {
             file_id: id_bytes(file_id.as_bytes()),
             size: *size,
             chunk_size: *chunk_size,
@@ -305,27 +355,50 @@ pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
 /// A part is malformed, or this process does not know the kind of layout.
 pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> {
     let Some(v1::layout::Kind::Replicated(replicated)) = wire.kind else {
-        return Err(RpcError::new(ErrorCode::Incompatible, "the file has a layout that this version does not know"));
+        return Err(RpcError::new(
+            ErrorCode::Incompatible,
+            "the file has a layout that this version does not know",
+        ));
     };
     if wire.chunk_size == 0 {
         return Err(malformed("layout: chunk size 0"));
     }
-    let chunks = replicated.chunks.into_iter().map(ChunkRef::try_from).collect::<Result<Vec<_>, _>>()?;
-    if chunks.iter().any(|chunk| chunk.is_hole() != (chunk.length == 0) || chunk.length > wire.chunk_size)
+    let chunks = replicated
+        .chunks
+        .into_iter()
+        .map(ChunkRef::try_from)
+        .collect::<Result<Vec<_>, _>>()?;
+    if chunks
+        .iter()
+        .any(|chunk| chunk.is_hole() != (chunk.length == 0) || chunk.length > wire.chunk_size)
         || chunks.len() as u64 != dfs_common::layout::chunk_count(wire.size, wire.chunk_size)
     {
         return Err(malformed("layout: chunks do not fit the size"));
     }
-    let nodes = replicated.nodes.into_iter().map(NodeAddress::try_from).collect::<Result<_, _>>()?;
-    let layout =
-        Layout::Replicated { file_id: file_id(&wire.file_id)?, size: wire.size, chunk_size: wire.chunk_size, chunks };
+    let nodes = replicated
+        .nodes
+        .into_iter()
+        .map(NodeAddress::try_from)
+        .collect::<Result<_, _>>()?;
+    let layout = Layout::Replicated {
+        file_id: file_id(&wire.file_id)?,
+        size: wire.size,
+        chunk_size: wire.chunk_size,
+        chunks,
+    };
     Ok((layout, nodes))
 }
 
 /// Converts attributes to change from the wire.
 #[must_use]
 pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
-    let time = |now: bool, at: Option<i64>| if now { Some(SetTime::Now) } else { at.map(SetTime::At) };
+    let time = |now: bool, at: Option<i64>| {
+        if now {
+            Some(SetTime::Now)
+        } else {
+            at.map(SetTime::At)
+        }
+    };
     let mtime = match time(wire.mtime_now, wire.mtime_ns) {
         Some(SetTime::At(at_ns)) => Some(match wire.told_ctime_ns {
             Some(changed_ns) => SetTime::Told { at_ns, changed_ns },
@@ -333,7 +406,13 @@ pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
         }),
         other => other,
     };
-    SetAttr { mode: wire.mode, uid: wire.uid, gid: wire.gid, atime: time(wire.atime_now, wire.atime_ns), mtime }
+    SetAttr {
+        mode: wire.mode,
+        uid: wire.uid,
+        gid: wire.gid,
+        atime: time(wire.atime_now, wire.atime_ns),
+        mtime,
+    }
 }
 
 /// Converts the attributes of `ino` to change to the wire.
@@ -344,11 +423,22 @@ pub fn set_attr_to_wire(ino: InodeId, set: &SetAttr) -> v1::SetAttr {
         Some(SetTime::Now) => (None, true),
         None => (None, false),
     };
-    let ((atime_ns, atime_now), (mtime_ns, mtime_now)) = (at(set.atime), at(set.mtime));
+    let (atime_ns, atime_now) = at(set.atime);
+    let (mtime_ns, mtime_now) = at(set.mtime);
     let told_ctime_ns = match set.mtime {
         Some(SetTime::Told { changed_ns, .. }) => Some(changed_ns),
         _ => None,
     };
     let SetAttr { mode, uid, gid, .. } = *set;
-    v1::SetAttr { ino: ino.0, mode, uid, gid, atime_ns, mtime_ns, atime_now, mtime_now, told_ctime_ns }
+    v1::SetAttr {
+        ino: ino.0,
+        mode,
+        uid,
+        gid,
+        atime_ns,
+        mtime_ns,
+        atime_now,
+        mtime_now,
+        told_ctime_ns,
+    }
 }

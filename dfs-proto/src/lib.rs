@@ -11,7 +11,10 @@ pub mod traffic;
 pub mod transport;
 
 /// Generated from `proto/dfs/v1/*.proto`.
-#[expect(missing_docs, reason = "generated; the .proto files hold the documentation")]
+#[expect(
+    missing_docs,
+    reason = "generated; the .proto files hold the documentation"
+)]
 #[allow(
     clippy::all,
     clippy::pedantic,

@@ -44,7 +44,10 @@ static SIMULATED: OnceLock<&'static dyn Machine> = OnceLock::new();
 /// # Panics
 /// Another machine is already installed.
 pub fn simulate(machine: &'static dyn Machine) {
-    assert!(SIMULATED.set(machine).is_ok(), "one process is simulated on one machine");
+    assert!(
+        SIMULATED.set(machine).is_ok(),
+        "one process is simulated on one machine"
+    );
 }
 
 /// The simulated machine, if this process is a simulation.
@@ -54,7 +57,9 @@ pub fn simulated() -> Option<&'static dyn Machine> {
 }
 
 /// Runs `work`, which may block, outside of the runtime's threads. It runs to its end even if the handle is dropped.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     match simulated() {
         None => tokio::task::spawn_blocking(work),
         Some(machine) => {

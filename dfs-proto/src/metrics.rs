@@ -29,7 +29,9 @@ use crate::{
 
 /// Upper limits of the latency buckets, seconds: from an answer out of memory to the deadline of a mount. Each limit is
 /// about three times the one before, because every bucket is a time series for each operation.
-const LATENCIES_S: [f64; 12] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0];
+const LATENCIES_S: [f64; 12] = [
+    0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0,
+];
 
 /// What Prometheus expects for the text format that this page has.
 const TEXT_FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -137,9 +139,17 @@ pub fn registry() -> Registry {
     let mut registry = Registry::default();
     figures(&mut registry, |sheet| {
         let version = [("version", env!("CARGO_PKG_VERSION"))];
-        sheet.gauges("dfs_build_info", "The version that runs, as a label", [(version, 1_u64)]);
+        sheet.gauges(
+            "dfs_build_info",
+            "The version that runs, as a label",
+            [(version, 1_u64)],
+        );
         if let Some(bytes) = resident_bytes() {
-            sheet.gauge("process_resident_memory_bytes", "Memory of the process", bytes);
+            sheet.gauge(
+                "process_resident_memory_bytes",
+                "Memory of the process",
+                bytes,
+            );
         }
     });
     registry
@@ -147,6 +157,8 @@ pub fn registry() -> Registry {
 
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }

@@ -12,6 +12,8 @@ pub fn builder(threads: u16) -> Builder {
         0 | 1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
-    builder.worker_threads(usize::from(threads.max(1))).enable_all();
+    builder
+        .worker_threads(usize::from(threads.max(1)))
+        .enable_all();
     builder
 }

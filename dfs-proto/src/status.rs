@@ -26,7 +26,11 @@ pub struct RpcError {
 impl RpcError {
     /// An error without a leader hint.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), leader: None }
+        Self {
+            code,
+            message: message.into(),
+            leader: None,
+        }
     }
 }
 
@@ -43,7 +47,11 @@ impl From<RpcError> for Status {
             message: error.message.clone(),
             leader: error.leader.unwrap_or_default(),
         };
-        Self::with_details(grpc_code(error.code), error.message, Bytes::from(detail.encode_to_vec()))
+        Self::with_details(
+            grpc_code(error.code),
+            error.message,
+            Bytes::from(detail.encode_to_vec()),
+        )
     }
 }
 
@@ -55,7 +63,11 @@ impl From<Status> for RpcError {
             && let Ok(detail) = ErrorDetail::decode(status.details())
             && let Some(code) = ErrorCode::from_wire(detail.code)
         {
-            return Self { code, message: detail.message, leader: Some(detail.leader).filter(|l| !l.is_empty()) };
+            return Self {
+                code,
+                message: detail.message,
+                leader: Some(detail.leader).filter(|l| !l.is_empty()),
+            };
         }
         let mut message = status.message().to_owned();
         let mut source = std::error::Error::source(&status);
@@ -84,7 +96,10 @@ pub async fn within<R>(
 ) -> Result<R, RpcError> {
     match tokio::time::timeout(limit, call).await {
         Ok(answer) => Ok(answer?.into_inner()),
-        Err(_) => Err(RpcError::new(ErrorCode::TimedOut, format!("no answer within {limit:?}"))),
+        Err(_) => Err(RpcError::new(
+            ErrorCode::TimedOut,
+            format!("no answer within {limit:?}"),
+        )),
     }
 }
 
@@ -93,7 +108,9 @@ fn grpc_code(code: ErrorCode) -> Code {
         ErrorCode::NotFound | ErrorCode::NoAttribute | ErrorCode::ChunkMissing => Code::NotFound,
         ErrorCode::AlreadyExists => Code::AlreadyExists,
         ErrorCode::NameTooLong | ErrorCode::InvalidArgument => Code::InvalidArgument,
-        ErrorCode::NotPermitted | ErrorCode::PermissionDenied | ErrorCode::ReadOnly => Code::PermissionDenied,
+        ErrorCode::NotPermitted | ErrorCode::PermissionDenied | ErrorCode::ReadOnly => {
+            Code::PermissionDenied
+        }
         ErrorCode::NotDirectory
         | ErrorCode::IsDirectory
         | ErrorCode::NotEmpty
@@ -105,9 +122,10 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::WrongCluster
         | ErrorCode::Incompatible => Code::FailedPrecondition,
         ErrorCode::TooLarge => Code::OutOfRange,
-        ErrorCode::NoSpace | ErrorCode::NoSpaceYet | ErrorCode::Overloaded | ErrorCode::NotEnoughNodes => {
-            Code::ResourceExhausted
-        }
+        ErrorCode::NoSpace
+        | ErrorCode::NoSpaceYet
+        | ErrorCode::Overloaded
+        | ErrorCode::NotEnoughNodes => Code::ResourceExhausted,
         ErrorCode::NotSupported => Code::Unimplemented,
         ErrorCode::Unavailable => Code::Unavailable,
         ErrorCode::Indeterminate => Code::Unknown,
@@ -144,7 +162,11 @@ mod tests {
     #[test]
     fn every_code_survives_the_wire() {
         for code in ErrorCode::ALL {
-            let sent = RpcError { code, message: "m".into(), leader: Some("h:1".into()) };
+            let sent = RpcError {
+                code,
+                message: "m".into(),
+                leader: Some("h:1".into()),
+            };
             assert_eq!(RpcError::from(Status::from(sent.clone())), sent);
         }
     }

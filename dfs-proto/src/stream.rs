@@ -48,13 +48,16 @@ pub fn encode<H: Message>(header: Option<&H>, data: &Bytes) -> [Bytes; 2] {
     if let Some(header) = header {
         body.put_u8(0x0a);
         prost::encoding::encode_varint(header.encoded_len() as u64, &mut body);
-        header.encode(&mut body).expect("a growing buffer takes every message");
+        header
+            .encode(&mut body)
+            .expect("a growing buffer takes every message");
     }
     if !data.is_empty() {
         body.put_u8(0x12);
         prost::encoding::encode_varint(data.len() as u64, &mut body);
     }
-    let length = u32::try_from(body.len() - 5 + data.len()).expect("messages are at most a chunk long");
+    let length =
+        u32::try_from(body.len() - 5 + data.len()).expect("messages are at most a chunk long");
     body[1..5].copy_from_slice(&length.to_be_bytes());
     if data.len() <= INLINE_BYTES {
         body.put_slice(data);
@@ -69,7 +72,9 @@ pub fn encode_message<M: Message>(message: &M) -> Bytes {
     let mut body = BytesMut::with_capacity(5 + message.encoded_len());
     body.put_u8(0);
     body.put_u32(u32::try_from(message.encoded_len()).expect("control messages are small"));
-    message.encode(&mut body).expect("a growing buffer takes every message");
+    message
+        .encode(&mut body)
+        .expect("a growing buffer takes every message");
     body.freeze()
 }
 
@@ -86,7 +91,11 @@ impl Sender {
     ///
     /// # Errors
     /// The receiver is gone.
-    pub async fn send<H: Message>(&mut self, header: Option<&H>, data: Bytes) -> Result<(), Closed> {
+    pub async fn send<H: Message>(
+        &mut self,
+        header: Option<&H>,
+        data: Bytes,
+    ) -> Result<(), Closed> {
         for piece in encode(header, &data) {
             if !piece.is_empty() {
                 self.send_raw(piece).await?;
@@ -104,7 +113,10 @@ impl Sender {
     }
 
     async fn send_raw(&mut self, piece: Bytes) -> Result<(), Closed> {
-        self.frames.send(Ok(Frame::data(piece))).await.map_err(|_| Closed)
+        self.frames
+            .send(Ok(Frame::data(piece)))
+            .await
+            .map_err(|_| Closed)
     }
 
     /// Ends the answer of a server with status OK.
@@ -115,7 +127,10 @@ impl Sender {
         self.finished = true;
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
-        self.frames.send(Ok(Frame::trailers(trailers))).await.map_err(|_| Closed)
+        self.frames
+            .send(Ok(Frame::trailers(trailers)))
+            .await
+            .map_err(|_| Closed)
     }
 
     /// Ends the request body of a client, which has no trailers.
@@ -130,8 +145,13 @@ impl Sender {
     pub async fn fail(mut self, error: RpcError) -> Result<(), Closed> {
         self.finished = true;
         let mut trailers = HeaderMap::new();
-        Status::from(error).add_header(&mut trailers).map_err(|_| Closed)?;
-        self.frames.send(Ok(Frame::trailers(trailers))).await.map_err(|_| Closed)
+        Status::from(error)
+            .add_header(&mut trailers)
+            .map_err(|_| Closed)?;
+        self.frames
+            .send(Ok(Frame::trailers(trailers)))
+            .await
+            .map_err(|_| Closed)
     }
 }
 
@@ -140,7 +160,9 @@ impl Drop for Sender {
         if !self.finished {
             // Best effort: if the queue is full, the receiver sees the stream end without trailers, which is an error
             // too.
-            let _ = self.frames.try_send(Err(Status::aborted("the sender gave up")));
+            let _ = self
+                .frames
+                .try_send(Err(Status::aborted("the sender gave up")));
         }
     }
 }
@@ -158,7 +180,10 @@ impl http_body::Body for StreamedBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.frames.poll_recv(cx)
     }
 }
@@ -167,7 +192,13 @@ impl http_body::Body for StreamedBody {
 #[must_use]
 pub fn body(frames: usize) -> (Sender, Body) {
     let (tx, rx) = mpsc::channel(frames);
-    (Sender { frames: tx, finished: false }, Body::new(StreamedBody { frames: rx }))
+    (
+        Sender {
+            frames: tx,
+            finished: false,
+        },
+        Body::new(StreamedBody { frames: rx }),
+    )
 }
 
 struct WholeBody {
@@ -180,7 +211,10 @@ impl http_body::Body for WholeBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = self.frames.pop_front();
         if self.frames.is_empty() {
             self.under_way = None;
@@ -202,7 +236,12 @@ pub fn whole_body<H: Message>(header: &H, mut data: Bytes, traffic: &Traffic) ->
     let mut header = Some(header);
     loop {
         let piece = data.split_to(data.len().min(MESSAGE_BYTES));
-        frames.extend(encode(header.take(), &piece).into_iter().filter(|p| !p.is_empty()).map(Frame::data));
+        frames.extend(
+            encode(header.take(), &piece)
+                .into_iter()
+                .filter(|p| !p.is_empty())
+                .map(Frame::data),
+        );
         if data.is_empty() {
             return Body::new(WholeBody { frames, under_way });
         }
@@ -212,7 +251,10 @@ pub fn whole_body<H: Message>(header: &H, mut data: Bytes, traffic: &Traffic) ->
 /// A client's request body with one ordinary message.
 #[must_use]
 pub fn message_body<M: Message>(message: &M) -> Body {
-    Body::new(WholeBody { frames: [Frame::data(encode_message(message))].into(), under_way: None })
+    Body::new(WholeBody {
+        frames: [Frame::data(encode_message(message))].into(),
+        under_way: None,
+    })
 }
 
 /// A server's answer with one ordinary message and status OK.
@@ -220,15 +262,25 @@ pub fn message_body<M: Message>(message: &M) -> Body {
 pub fn unary_response<M: Message>(message: &M) -> Response<Body> {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    let frames = [Frame::data(encode_message(message)), Frame::trailers(trailers)].into();
-    response(Body::new(WholeBody { frames, under_way: None }))
+    let frames = [
+        Frame::data(encode_message(message)),
+        Frame::trailers(trailers),
+    ]
+    .into();
+    response(Body::new(WholeBody {
+        frames,
+        under_way: None,
+    }))
 }
 
 /// A server's answer with `body`.
 #[must_use]
 pub fn response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
-    response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response.headers_mut().insert(
+        http::header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     response
 }
 
@@ -245,8 +297,13 @@ pub fn request(path: &'static str, body: Body) -> Request<Body> {
     *request.method_mut() = http::Method::POST;
     *request.version_mut() = http::Version::HTTP_2;
     *request.uri_mut() = http::Uri::from_static(path);
-    request.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    request.headers_mut().insert(http::header::TE, HeaderValue::from_static("trailers"));
+    request.headers_mut().insert(
+        http::header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
+    request
+        .headers_mut()
+        .insert(http::header::TE, HeaderValue::from_static("trailers"));
     request
 }
 
@@ -254,10 +311,18 @@ pub fn request(path: &'static str, body: Body) -> Request<Body> {
 ///
 /// # Errors
 /// The server's error, or the transport's.
-pub async fn call(channel: &mut tonic::transport::Channel, request: Request<Body>) -> Result<Body, RpcError> {
+pub async fn call(
+    channel: &mut tonic::transport::Channel,
+    request: Request<Body>,
+) -> Result<Body, RpcError> {
     use tower_service::Service as _;
-    poll_fn(|cx| channel.poll_ready(cx)).await.map_err(|e| RpcError::from(Status::from_error(e.into())))?;
-    let response = channel.call(request).await.map_err(|e| RpcError::from(Status::from_error(e.into())))?;
+    poll_fn(|cx| channel.poll_ready(cx))
+        .await
+        .map_err(|e| RpcError::from(Status::from_error(e.into())))?;
+    let response = channel
+        .call(request)
+        .await
+        .map_err(|e| RpcError::from(Status::from_error(e.into())))?;
     let (head, body) = response.into_parts();
     if let Some(status) = Status::from_header_map(&head.headers)
         && status.code() != Code::Ok
@@ -265,7 +330,10 @@ pub async fn call(channel: &mut tonic::transport::Channel, request: Request<Body
         return Err(status.into());
     }
     if head.status != http::StatusCode::OK {
-        return Err(RpcError::new(ErrorCode::Indeterminate, format!("HTTP status {}", head.status)));
+        return Err(RpcError::new(
+            ErrorCode::Indeterminate,
+            format!("HTTP status {}", head.status),
+        ));
     }
     Ok(body)
 }
@@ -303,7 +371,13 @@ impl<H: Message + Default> Reader<H> {
     /// A reader of a request or answer body.
     #[must_use]
     pub fn new(body: Body) -> Self {
-        Self { body, current: Bytes::new(), state: State::Prefix, ended: false, _header: std::marker::PhantomData }
+        Self {
+            body,
+            current: Bytes::new(),
+            state: State::Prefix,
+            ended: false,
+            _header: std::marker::PhantomData,
+        }
     }
 
     /// The next header or piece of payload; `None` at the end of the stream.
@@ -317,11 +391,14 @@ impl<H: Message + Default> Reader<H> {
         loop {
             match self.state {
                 State::Prefix => {
-                    let Some(prefix) = self.take_or_end(5).await? else { return Ok(None) };
+                    let Some(prefix) = self.take_or_end(5).await? else {
+                        return Ok(None);
+                    };
                     if prefix[0] != 0 {
                         return Err(malformed("compressed message"));
                     }
-                    let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+                    let length =
+                        u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
                     if length > MESSAGE_BYTES_MAX {
                         return Err(malformed("message longer than any chunk"));
                     }
@@ -339,7 +416,10 @@ impl<H: Message + Default> Reader<H> {
                         self.fill().await?;
                     }
                     let piece = self.current.split_to(left.min(self.current.len()));
-                    self.state = State::Data { left: left - piece.len(), behind };
+                    self.state = State::Data {
+                        left: left - piece.len(),
+                        behind,
+                    };
                     return Ok(Some(Item::Data(piece)));
                 }
             }
@@ -371,7 +451,9 @@ impl<H: Message + Default> Reader<H> {
                 }
                 let bytes = self.take(length).await?;
                 self.state = State::Field(left - length);
-                H::decode(bytes).map(|header| Some(Item::Header(header))).map_err(|_| malformed("header"))
+                H::decode(bytes)
+                    .map(|header| Some(Item::Header(header)))
+                    .map_err(|_| malformed("header"))
             }
             0x12 => {
                 let (length, used) = self.varint(left).await?;
@@ -380,7 +462,10 @@ impl<H: Message + Default> Reader<H> {
                 if length > left {
                     return Err(malformed("data length"));
                 }
-                self.state = State::Data { left: length, behind: left - length };
+                self.state = State::Data {
+                    left: length,
+                    behind: left - length,
+                };
                 Ok(None)
             }
             _ => Err(malformed("field")),
@@ -430,7 +515,10 @@ impl<H: Message + Default> Reader<H> {
     async fn fill(&mut self) -> Result<(), RpcError> {
         while self.current.is_empty() {
             if !self.pull().await? {
-                return Err(RpcError::new(ErrorCode::Indeterminate, "the stream ended inside a message"));
+                return Err(RpcError::new(
+                    ErrorCode::Indeterminate,
+                    "the stream ended inside a message",
+                ));
             }
         }
         Ok(())
@@ -455,7 +543,12 @@ impl<H: Message + Default> Reader<H> {
                 }
                 Err(frame) => {
                     self.ended = true;
-                    match frame.into_trailers().ok().as_ref().and_then(Status::from_header_map) {
+                    match frame
+                        .into_trailers()
+                        .ok()
+                        .as_ref()
+                        .and_then(Status::from_header_map)
+                    {
                         Some(status) if status.code() != Code::Ok => Err(status.into()),
                         Some(_) | None => Ok(false),
                     }
@@ -469,8 +562,12 @@ impl<H: Message + Default> Reader<H> {
 ///
 /// # Errors
 /// As [`Reader::next`].
-pub async fn read_message<M: Message + Default>(reader: &mut MessageReader) -> Result<Option<M>, RpcError> {
-    let Some(prefix) = reader.0.take_or_end(5).await? else { return Ok(None) };
+pub async fn read_message<M: Message + Default>(
+    reader: &mut MessageReader,
+) -> Result<Option<M>, RpcError> {
+    let Some(prefix) = reader.0.take_or_end(5).await? else {
+        return Ok(None);
+    };
     let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
     if prefix[0] != 0 || length > HEADER_BYTES_MAX {
         return Err(malformed("message"));
@@ -491,7 +588,10 @@ impl MessageReader {
 }
 
 fn malformed(what: &str) -> RpcError {
-    RpcError::new(ErrorCode::InvalidArgument, format!("malformed chunk stream: {what}"))
+    RpcError::new(
+        ErrorCode::InvalidArgument,
+        format!("malformed chunk stream: {what}"),
+    )
 }
 
 #[cfg(test)]
@@ -500,12 +600,17 @@ mod tests {
     use crate::v1::GetChunkHeader;
 
     fn header() -> GetChunkHeader {
-        GetChunkHeader { chunk_length: 7, block_crc32c: vec![1, 2, 3], ..Default::default() }
+        GetChunkHeader {
+            chunk_length: 7,
+            block_crc32c: vec![1, 2, 3],
+            ..Default::default()
+        }
     }
 
     async fn collect(body: Body) -> Result<(Vec<GetChunkHeader>, Vec<u8>), RpcError> {
         let mut reader = Reader::new(body);
-        let (mut headers, mut data) = (vec![], vec![]);
+        let mut headers = vec![];
+        let mut data = vec![];
         while let Some(item) = reader.next().await? {
             match item {
                 Item::Header(header) => headers.push(header),
@@ -517,13 +622,26 @@ mod tests {
 
     fn in_pieces(frames: Vec<Bytes>, size: usize) -> Body {
         let all: Vec<u8> = frames.into_iter().flatten().collect();
-        let frames = all.chunks(size).map(|c| Frame::data(Bytes::copy_from_slice(c))).collect();
-        Body::new(WholeBody { frames, under_way: None })
+        let frames = all
+            .chunks(size)
+            .map(|c| Frame::data(Bytes::copy_from_slice(c)))
+            .collect();
+        Body::new(WholeBody {
+            frames,
+            under_way: None,
+        })
     }
 
     #[tokio::test]
     async fn any_cut_of_the_bytes_parses_the_same() {
-        for len in [0, 1, 100, INLINE_BYTES, INLINE_BYTES + 1, 3 * MESSAGE_BYTES + 5] {
+        for len in [
+            0,
+            1,
+            100,
+            INLINE_BYTES,
+            INLINE_BYTES + 1,
+            3 * MESSAGE_BYTES + 5,
+        ] {
             let data: Vec<u8> = (0..len).map(|i| (i % 253) as u8).collect();
             for size in [1, 7, 4096, usize::MAX] {
                 if len > INLINE_BYTES * 2 && size < 4096 {
@@ -531,7 +649,10 @@ mod tests {
                 }
                 let mut frames = encode(Some(&header()), &Bytes::new()).to_vec();
                 for piece in data.chunks(MESSAGE_BYTES) {
-                    frames.extend(encode::<GetChunkHeader>(None, &Bytes::copy_from_slice(piece)));
+                    frames.extend(encode::<GetChunkHeader>(
+                        None,
+                        &Bytes::copy_from_slice(piece),
+                    ));
                 }
                 let (headers, got) = collect(in_pieces(frames, size)).await.expect("parses");
                 assert_eq!(headers, [header()]);
@@ -553,27 +674,49 @@ mod tests {
     async fn a_cut_off_stream_is_an_error() {
         let [a, _] = encode(Some(&header()), &Bytes::from_static(b"hello"));
         let cut = a.slice(..a.len() - 1);
-        let error = collect(in_pieces(vec![cut], usize::MAX)).await.expect_err("cut");
+        let error = collect(in_pieces(vec![cut], usize::MAX))
+            .await
+            .expect_err("cut");
         assert_eq!(error.code, ErrorCode::Indeterminate);
     }
 
     #[tokio::test]
     async fn garbage_is_refused_without_a_panic() {
-        for bytes in
-            [&[1u8, 0, 0, 0, 1, 0][..], &[0, 255, 255, 255, 255], &[0, 0, 0, 0, 2, 0x0a, 0xff], &[0, 0, 0, 0, 1, 0x99]]
-        {
-            let error = collect(in_pieces(vec![Bytes::copy_from_slice(bytes)], usize::MAX)).await.expect_err("garbage");
-            assert!(matches!(error.code, ErrorCode::InvalidArgument | ErrorCode::Indeterminate), "{error}");
+        for bytes in [
+            &[1u8, 0, 0, 0, 1, 0][..],
+            &[0, 255, 255, 255, 255],
+            &[0, 0, 0, 0, 2, 0x0a, 0xff],
+            &[0, 0, 0, 0, 1, 0x99],
+        ] {
+            let error = collect(in_pieces(vec![Bytes::copy_from_slice(bytes)], usize::MAX))
+                .await
+                .expect_err("garbage");
+            assert!(
+                matches!(
+                    error.code,
+                    ErrorCode::InvalidArgument | ErrorCode::Indeterminate
+                ),
+                "{error}"
+            );
         }
     }
 
     #[tokio::test]
     async fn errors_travel_in_trailers_and_a_dropped_sender_breaks_the_stream() {
         let (sender, body) = super::body(4);
-        sender.fail(RpcError::new(ErrorCode::Corrupt, "bad block")).await.expect("open");
-        assert_eq!(collect(body).await.expect_err("fails").code, ErrorCode::Corrupt);
+        sender
+            .fail(RpcError::new(ErrorCode::Corrupt, "bad block"))
+            .await
+            .expect("open");
+        assert_eq!(
+            collect(body).await.expect_err("fails").code,
+            ErrorCode::Corrupt
+        );
         let (mut sender, body) = super::body(4);
-        sender.send(Some(&header()), Bytes::from_static(b"x")).await.expect("open");
+        sender
+            .send(Some(&header()), Bytes::from_static(b"x"))
+            .await
+            .expect("open");
         drop(sender);
         assert!(collect(body).await.is_err());
     }

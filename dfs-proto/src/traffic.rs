@@ -49,7 +49,12 @@ impl Traffic {
     /// A separate count, whose bytes are also counted here.
     #[must_use]
     pub fn part(&self) -> Self {
-        Self { counter: Arc::new(Counter { whole: Some(self.clone()), ..Counter::default() }) }
+        Self {
+            counter: Arc::new(Counter {
+                whole: Some(self.clone()),
+                ..Counter::default()
+            }),
+        }
     }
 
     /// Number of bytes so far.
@@ -68,7 +73,10 @@ impl Traffic {
     #[must_use]
     pub fn begin(&self, bytes: u64) -> UnderWay {
         self.each(|counter| counter.under_way.fetch_add(bytes, Ordering::Relaxed));
-        UnderWay { traffic: self.clone(), bytes }
+        UnderWay {
+            traffic: self.clone(),
+            bytes,
+        }
     }
 
     fn each(&self, change: impl Fn(&Counter) -> u64) {
@@ -94,7 +102,8 @@ impl Traffic {
 
 impl Drop for UnderWay {
     fn drop(&mut self) {
-        self.traffic.each(|counter| counter.under_way.fetch_sub(self.bytes, Ordering::Relaxed));
+        self.traffic
+            .each(|counter| counter.under_way.fetch_sub(self.bytes, Ordering::Relaxed));
     }
 }
 
@@ -136,8 +145,19 @@ impl<'a> Patience<'a> {
     /// bytes.
     #[must_use]
     pub fn new(traffic: &'a Traffic, limit: Duration, in_front: u64) -> Self {
-        let (used, silent, seen) = (Duration::ZERO, Duration::ZERO, traffic.bytes());
-        Self { traffic, limit, used, silent, silent_max: Duration::MAX, in_front, came: 0, seen }
+        let used = Duration::ZERO;
+        let silent = Duration::ZERO;
+        let seen = traffic.bytes();
+        Self {
+            traffic,
+            limit,
+            used,
+            silent,
+            silent_max: Duration::MAX,
+            in_front,
+            came: 0,
+            seen,
+        }
     }
 
     /// Also ends if the connection carries nothing. It must be a single connection whose ends ping each other.
@@ -167,7 +187,9 @@ impl<'a> Patience<'a> {
         let mut work = pin!(work);
         loop {
             let since = Instant::now();
-            let look = CHECK_INTERVAL.min(self.left()).min(self.silent_max.saturating_sub(self.silent));
+            let look = CHECK_INTERVAL
+                .min(self.left())
+                .min(self.silent_max.saturating_sub(self.silent));
             let outcome = timeout(look, work.as_mut()).await;
             self.pass(since.elapsed());
             match (outcome, self.end()) {
@@ -192,7 +214,9 @@ impl<'a> Patience<'a> {
         if carried == 0 {
             return;
         }
-        self.in_front = self.in_front.max(2 * self.traffic.counter.under_way.load(Ordering::Relaxed));
+        self.in_front = self
+            .in_front
+            .max(2 * self.traffic.counter.under_way.load(Ordering::Relaxed));
         if self.came >= self.in_front || !self.traffic.was_busy(self.seen, self.silent) {
             self.used += self.silent;
         }
@@ -210,7 +234,12 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// Seconds until `patience` ends while `traffic` carries `gush` bytes every `seconds` seconds, and how it ends.
-    fn ends(traffic: &Traffic, mut patience: Patience<'_>, gush: usize, seconds: u64) -> (u64, Late) {
+    fn ends(
+        traffic: &Traffic,
+        mut patience: Patience<'_>,
+        gush: usize,
+        seconds: u64,
+    ) -> (u64, Late) {
         let part = traffic.part();
         for second in 1.. {
             if second % seconds == 0 {
@@ -230,21 +259,42 @@ mod tests {
         let patience = || Patience::new(&traffic, LIMIT, 60 * MIB as u64).on_one_connection();
         let late = Late::TooLong(LIMIT);
         assert_eq!(ends(&traffic, patience(), MIB, 1), (60 + 10, late));
-        assert_eq!(ends(&traffic, patience(), 5 * MIB, 5), (60 + 10, late), "it may come in gushes");
-        assert_eq!(ends(&traffic, patience(), 1000 * MIB, 1), (1 + 10, late), "a fast link is done with it at once");
-        assert_eq!(ends(&traffic, patience(), 17, 3), (10, late), "answers to pings are no progress");
+        assert_eq!(
+            ends(&traffic, patience(), 5 * MIB, 5),
+            (60 + 10, late),
+            "it may come in gushes"
+        );
+        assert_eq!(
+            ends(&traffic, patience(), 1000 * MIB, 1),
+            (1 + 10, late),
+            "a fast link is done with it at once"
+        );
+        assert_eq!(
+            ends(&traffic, patience(), 17, 3),
+            (10, late),
+            "answers to pings are no progress"
+        );
     }
 
     #[test]
     fn what_is_under_way_may_be_in_front() {
-        let (traffic, other) = (Traffic::default(), Traffic::default());
+        let traffic = Traffic::default();
+        let other = Traffic::default();
         let part = traffic.part();
         let patience = || Patience::new(&traffic, LIMIT, 0);
         let late = Late::TooLong(LIMIT);
-        let under_way = [part.begin(20 * MIB as u64), part.begin(10 * MIB as u64), other.begin(1 << 40)];
+        let under_way = [
+            part.begin(20 * MIB as u64),
+            part.begin(10 * MIB as u64),
+            other.begin(1 << 40),
+        ];
         assert_eq!(ends(&traffic, patience(), MIB, 1), (60 + 10, late));
         drop(under_way);
-        assert_eq!(ends(&traffic, patience(), MIB, 1), (10, late), "small calls of others are no excuse");
+        assert_eq!(
+            ends(&traffic, patience(), MIB, 1),
+            (10, late),
+            "small calls of others are no excuse"
+        );
     }
 
     #[test]
@@ -252,8 +302,15 @@ mod tests {
         let traffic = Traffic::default();
         let patience = || Patience::new(&traffic, LIMIT, u64::MAX);
         let silence = transport::SILENCE_MAX;
-        assert_eq!(ends(&traffic, patience().on_one_connection(), 0, 1), (silence.as_secs(), Late::Silent(silence)));
-        assert_eq!(ends(&traffic, patience(), 0, 1), (10, Late::TooLong(LIMIT)), "of many connections any may be idle");
+        assert_eq!(
+            ends(&traffic, patience().on_one_connection(), 0, 1),
+            (silence.as_secs(), Late::Silent(silence))
+        );
+        assert_eq!(
+            ends(&traffic, patience(), 0, 1),
+            (10, Late::TooLong(LIMIT)),
+            "of many connections any may be idle"
+        );
     }
 
     #[tokio::test]
@@ -262,6 +319,9 @@ mod tests {
         let limit = Duration::from_millis(20);
         let mut patience = Patience::new(&traffic, limit, 0);
         assert_eq!(patience.wait(std::future::ready(1)).await, Ok(1));
-        assert_eq!(patience.wait(std::future::pending::<()>()).await, Err(Late::TooLong(limit)));
+        assert_eq!(
+            patience.wait(std::future::pending::<()>()).await,
+            Err(Late::TooLong(limit))
+        );
     }
 }

@@ -83,7 +83,12 @@ pub struct AddressError {
 /// The address is malformed.
 pub fn connect(address: &str, connect_timeout: Duration) -> Result<Channel, AddressError> {
     let endpoint = endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT);
-    Ok(channel(&endpoint, address, connect_timeout, &Traffic::default()))
+    Ok(channel(
+        &endpoint,
+        address,
+        connect_timeout,
+        &Traffic::default(),
+    ))
 }
 
 /// Like [`connect`], for a channel that carries chunks and counts its bytes in `traffic`. Calls on it must be waited
@@ -97,7 +102,8 @@ pub fn connect_for_chunks(
     connect_timeout: Duration,
     traffic: &Traffic,
 ) -> Result<Channel, AddressError> {
-    let endpoint = endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
+    let endpoint =
+        endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
     Ok(channel(&endpoint, address, connect_timeout, traffic))
 }
 
@@ -105,7 +111,9 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, Addres
     check_address(address)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     Ok(endpoint
-        .map_err(|_| AddressError { address: address.to_owned() })?
+        .map_err(|_| AddressError {
+            address: address.to_owned(),
+        })?
         .connect_timeout(connect_timeout)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -113,28 +121,43 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, Addres
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL))
 }
 
-fn channel(endpoint: &Endpoint, address: &str, connect_timeout: Duration, traffic: &Traffic) -> Channel {
+fn channel(
+    endpoint: &Endpoint,
+    address: &str,
+    connect_timeout: Duration,
+    traffic: &Traffic,
+) -> Channel {
     let traffic = traffic.clone();
     let Some(machine) = machine::simulated() else {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(connect_timeout));
         return endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
-            let (connecting, traffic) = (connector.call(uri), traffic.clone());
+            let connecting = connector.call(uri);
+            let traffic = traffic.clone();
             async move {
                 let stream = connecting.await?.into_inner();
                 SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
                 let stream = Stream::Tcp(stream);
-                Ok::<_, ConnectError>(TokioIo::new(Connection { stream, traffic, preface: None }))
+                Ok::<_, ConnectError>(TokioIo::new(Connection {
+                    stream,
+                    traffic,
+                    preface: None,
+                }))
             }
         }));
     };
     let address = address.to_owned();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (connecting, traffic) = (machine.connect(&address), traffic.clone());
+        let connecting = machine.connect(&address);
+        let traffic = traffic.clone();
         async move {
             let stream = Stream::Simulated(connecting.await?);
-            Ok::<_, io::Error>(TokioIo::new(Connection { stream, traffic, preface: None }))
+            Ok::<_, io::Error>(TokioIo::new(Connection {
+                stream,
+                traffic,
+                preface: None,
+            }))
         }
     }))
 }
@@ -150,7 +173,10 @@ impl Channels {
     /// Keeps the `max` channels that were used last.
     #[must_use]
     pub fn new(max: NonZeroUsize, connect_timeout: Duration) -> Self {
-        Self { connect_timeout, channels: Mutex::new(LruCache::new(max)) }
+        Self {
+            connect_timeout,
+            channels: Mutex::new(LruCache::new(max)),
+        }
     }
 
     /// The channel to `address`, see [`connect`].
@@ -174,7 +200,9 @@ impl Channels {
 /// # Errors
 /// It is not.
 pub fn check_address(address: &str) -> Result<(), AddressError> {
-    let error = || AddressError { address: address.to_owned() };
+    let error = || AddressError {
+        address: address.to_owned(),
+    };
     let (host, port) = address.rsplit_once(':').ok_or_else(error)?;
     let port: u16 = port.parse().map_err(|_| error())?;
     if host.is_empty() || port == 0 || host.contains(['/', '@', ' ']) {
@@ -189,9 +217,17 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
 /// What is wrong with it.
 pub fn check_advertised(address: &str) -> Result<(), String> {
     check_address(address).map_err(|error| error.to_string())?;
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    if host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err(format!("{address} is not an address that others can use: give this machine's own"));
+    let host = address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']']);
+    if host
+        .parse::<std::net::IpAddr>()
+        .is_ok_and(|ip| ip.is_unspecified())
+    {
+        return Err(format!(
+            "{address} is not an address that others can use: give this machine's own"
+        ));
     }
     Ok(())
 }
@@ -206,7 +242,9 @@ pub fn check_own(listen: SocketAddr, advertise: Option<&str>) -> Result<(), Stri
         return check_advertised(address).map_err(|error| format!("--advertise: {error}"));
     }
     if listen.ip().is_unspecified() {
-        return Err(format!("--listen {listen} is not an address that others can use: set --advertise too"));
+        return Err(format!(
+            "--listen {listen} is not an address that others can use: set --advertise too"
+        ));
     }
     if listen.port() == 0 {
         return Err(format!(
@@ -244,14 +282,24 @@ pub struct Reserved {
 /// The address is in use, or does not belong to this machine.
 pub fn reserve(address: SocketAddr) -> io::Result<Reserved> {
     if machine::simulated().is_some() {
-        return Ok(Reserved { address, socket: None });
+        return Ok(Reserved {
+            address,
+            socket: None,
+        });
     }
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     // The same setting as for a listener: connections of an earlier process that are still closing do not block the
     // address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    Ok(Reserved { address, socket: Some(socket) })
+    Ok(Reserved {
+        address,
+        socket: Some(socket),
+    })
 }
 
 impl Reserved {
@@ -312,12 +360,16 @@ pub fn incoming(
 ) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connection>> + Send>> {
     let connection = |stream| Connection::accepted(stream, PREFACE_TIMEOUT);
     match listener.into() {
-        Listener::Tcp(listener) => Box::pin(paused(TcpListenerStream::new(listener)).map(move |stream| {
-            let stream = stream?;
-            stream.set_nodelay(true)?;
-            Ok(connection(Stream::Tcp(stream)))
-        })),
-        Listener::Simulated(_, links) => Box::pin(links.map(move |link| link.map(Stream::Simulated).map(connection))),
+        Listener::Tcp(listener) => {
+            Box::pin(paused(TcpListenerStream::new(listener)).map(move |stream| {
+                let stream = stream?;
+                stream.set_nodelay(true)?;
+                Ok(connection(Stream::Tcp(stream)))
+            }))
+        }
+        Listener::Simulated(_, links) => {
+            Box::pin(links.map(move |link| link.map(Stream::Simulated).map(connection)))
+        }
     }
 }
 
@@ -376,8 +428,15 @@ impl Connection {
     /// A connection that ends if the client does not begin within `preface_timeout`.
     fn accepted(stream: Stream, preface_timeout: Duration) -> Self {
         let timeout = Box::pin(tokio::time::sleep(preface_timeout));
-        let preface = Some(Preface { missing_bytes: PREFACE_BYTES, timeout });
-        Self { stream, traffic: Traffic::default(), preface }
+        let preface = Some(Preface {
+            missing_bytes: PREFACE_BYTES,
+            timeout,
+        });
+        Self {
+            stream,
+            traffic: Traffic::default(),
+            preface,
+        }
     }
 
     /// Counts large writes only: a ping or a request that we send is no sign of life, only its answer is.
@@ -392,7 +451,11 @@ impl Connection {
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = match &mut self.stream {
             Stream::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -413,7 +476,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = match &mut self.stream {
             Stream::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
             Stream::Simulated(link) => Pin::new(link).poll_write(cx, buf),
@@ -469,11 +536,26 @@ mod tests {
         let fails = |errno| Err(io::Error::from_raw_os_error(errno));
         let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];
         let mut accepted = Box::pin(paused(tokio_stream::iter(accepted)));
-        let mut next = || accepted.as_mut().poll_next(&mut Context::from_waker(Waker::noop()));
+        let mut next = || {
+            accepted
+                .as_mut()
+                .poll_next(&mut Context::from_waker(Waker::noop()))
+        };
         assert!(next().is_ready(), "only that connection failed");
         assert!(next().is_pending(), "the next attempt would fail too");
-        accepted.next().await.expect("it tries again").expect_err("it has failed");
-        assert_eq!(accepted.next().await.expect("it tries again").expect("accepted"), 7);
+        accepted
+            .next()
+            .await
+            .expect("it tries again")
+            .expect_err("it has failed");
+        assert_eq!(
+            accepted
+                .next()
+                .await
+                .expect("it tries again")
+                .expect("accepted"),
+            7
+        );
     }
 
     #[tokio::test]
@@ -481,11 +563,19 @@ mod tests {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         for sent in [0, 1, preface.len() - 1, preface.len()] {
             let (ours, mut theirs) = tokio::io::duplex(preface.len());
-            let mut connection = Connection::accepted(Stream::Simulated(Box::new(ours)), Duration::ZERO);
-            theirs.write_all(&preface[..sent]).await.expect("it has room");
+            let mut connection =
+                Connection::accepted(Stream::Simulated(Box::new(ours)), Duration::ZERO);
+            theirs
+                .write_all(&preface[..sent])
+                .await
+                .expect("it has room");
             let mut read = vec![0; sent];
             connection.read_exact(&mut read).await.expect("it is there");
-            assert_eq!(connection.preface.is_none(), sent == preface.len(), "{sent} bytes");
+            assert_eq!(
+                connection.preface.is_none(),
+                sent == preface.len(),
+                "{sent} bytes"
+            );
             if sent < preface.len() {
                 let error = connection.read_u8().await.expect_err("nothing more comes");
                 assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{sent} bytes");
@@ -498,7 +588,16 @@ mod tests {
         for good in ["127.0.0.1:4001", "meta-1:1", "[::1]:4001"] {
             assert!(check_address(good).is_ok(), "{good}");
         }
-        for bad in ["", "host", "host:", "host:0", ":1", "host:99999", "http://h:1", "a b:1"] {
+        for bad in [
+            "",
+            "host",
+            "host:",
+            "host:0",
+            ":1",
+            "host:99999",
+            "http://h:1",
+            "a b:1",
+        ] {
             assert!(check_address(bad).is_err(), "{bad}");
         }
     }

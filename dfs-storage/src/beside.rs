@@ -39,16 +39,20 @@ fn each_within<T: Send + 'static, R: Send + 'static>(
     let (sender, results) = mpsc::channel();
     let work = Arc::new(work);
     for (at, item) in items.into_iter().enumerate() {
-        let (sender, work) = (sender.clone(), work.clone());
+        let sender = sender.clone();
+        let work = work.clone();
         // Sending fails if the result comes too late.
         thread::spawn(move || drop(sender.send((at, work(item)))));
     }
     drop(sender);
-    let (begun, mut limit) = (Instant::now(), None);
+    let begun = Instant::now();
+    let mut limit = None;
     let mut seen = progress();
     for _ in 0..found.len() {
         let next = loop {
-            let Some(end) = limit else { break results.recv().ok() };
+            let Some(end) = limit else {
+                break results.recv().ok();
+            };
             if let Ok(next) = results.recv_timeout(Duration::saturating_sub(end, begun.elapsed())) {
                 break Some(next);
             }
@@ -56,7 +60,8 @@ fn each_within<T: Send + 'static, R: Send + 'static>(
             if now == seen {
                 break None;
             }
-            (seen, limit) = (now, Some(begun.elapsed() + patience));
+            seen = now;
+            limit = Some(begun.elapsed() + patience);
         };
         let Some((at, result)) = next else { break };
         if is_useful(&result) {
@@ -77,11 +82,20 @@ mod tests {
         let hangs = Arc::new(parking_lot::Mutex::new(hangs));
         let work = move |n: u32| {
             if n == 1 {
-                hangs.lock().recv().expect_err("released by the end of the test");
+                hangs
+                    .lock()
+                    .recv()
+                    .expect_err("released by the end of the test");
             }
             n
         };
-        let found = each_within(Duration::from_millis(50), vec![0, 1, 2], work, |n| *n == 2, || 0);
+        let found = each_within(
+            Duration::from_millis(50),
+            vec![0, 1, 2],
+            work,
+            |n| *n == 2,
+            || 0,
+        );
         assert_eq!(found, [Some(0), None, Some(2)]);
         drop(release);
         // Until there is a useful result, all items are waited for.
@@ -89,11 +103,17 @@ mod tests {
             thread::sleep(Duration::from_millis(n * 20));
             n
         };
-        assert_eq!(each_within(Duration::ZERO, vec![0, 1, 2], slow, |_| false, || 0), [Some(0), Some(1), Some(2)]);
+        assert_eq!(
+            each_within(Duration::ZERO, vec![0, 1, 2], slow, |_| false, || 0),
+            [Some(0), Some(1), Some(2)]
+        );
         // The same applies while there is progress.
         let steps = std::cell::Cell::new(0);
         let progress = || steps.replace(steps.get() + 1);
         let patience = Duration::from_millis(1);
-        assert_eq!(each_within(patience, vec![0, 1, 2], slow, |_| true, progress), [Some(0), Some(1), Some(2)]);
+        assert_eq!(
+            each_within(patience, vec![0, 1, 2], slow, |_| true, progress),
+            [Some(0), Some(1), Some(2)]
+        );
     }
 }

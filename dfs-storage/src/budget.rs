@@ -85,7 +85,12 @@ impl Budget {
     #[must_use]
     pub fn new(total: usize) -> Self {
         let total = total.clamp(1, u32::MAX as usize);
-        Self { permits: Arc::new(Semaphore::new(total)), total, waiting: AtomicUsize::new(0), wait_max: WAIT_MAX }
+        Self {
+            permits: Arc::new(Semaphore::new(total)),
+            total,
+            waiting: AtomicUsize::new(0),
+            wait_max: WAIT_MAX,
+        }
     }
 
     /// Takes `bytes`, and waits in line if they are not available. A request larger than the budget takes all of it.
@@ -96,20 +101,37 @@ impl Budget {
         if let Some(grant) = self.try_take(bytes) {
             return Ok(grant);
         }
-        let overloaded = || RpcError::new(ErrorCode::Overloaded, "no memory for this request within the deadline");
+        let overloaded = || {
+            RpcError::new(
+                ErrorCode::Overloaded,
+                "no memory for this request within the deadline",
+            )
+        };
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             return Err(overloaded());
         }
         let _waiting = Waiting(&self.waiting);
-        let permit = timeout(self.wait_max, self.permits.clone().acquire_many_owned(self.clamped(bytes))).await;
-        permit.ok().and_then(Result::ok).map(Grant::new).ok_or_else(overloaded)
+        let permit = timeout(
+            self.wait_max,
+            self.permits.clone().acquire_many_owned(self.clamped(bytes)),
+        )
+        .await;
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .map(Grant::new)
+            .ok_or_else(overloaded)
     }
 
     /// Takes `bytes` if they are available now.
     #[must_use]
     pub fn try_take(&self, bytes: usize) -> Option<Grant> {
-        self.permits.clone().try_acquire_many_owned(self.clamped(bytes)).ok().map(Grant::new)
+        self.permits
+            .clone()
+            .try_acquire_many_owned(self.clamped(bytes))
+            .ok()
+            .map(Grant::new)
     }
 
     /// Whether requests are waiting for memory. Transfers that hold memory without making progress are then given up
@@ -140,7 +162,11 @@ impl Budgets {
     #[must_use]
     pub fn new(total: usize) -> Self {
         let part = total / 8 * 3;
-        Self { uploads: Budget::new(part), copies: Budget::new(part), reads: Budget::new(total - 2 * part) }
+        Self {
+            uploads: Budget::new(part),
+            copies: Budget::new(part),
+            reads: Budget::new(total - 2 * part),
+        }
     }
 }
 
@@ -150,7 +176,10 @@ mod tests {
 
     #[tokio::test]
     async fn waits_in_order_and_gives_up() {
-        let budget = Arc::new(Budget { wait_max: Duration::from_millis(200), ..Budget::new(10) });
+        let budget = Arc::new(Budget {
+            wait_max: Duration::from_millis(200),
+            ..Budget::new(10)
+        });
         let first = budget.take(8).await.expect("free");
         let waiter = tokio::spawn({
             let budget = budget.clone();

@@ -38,7 +38,10 @@ impl BufferPool {
     /// A pool that keeps at most `free_max` unused buffers of 1 MiB.
     #[must_use]
     pub fn new(free_max: usize) -> Arc<Self> {
-        Arc::new(Self { free: Mutex::default(), free_max })
+        Arc::new(Self {
+            free: Mutex::default(),
+            free_max,
+        })
     }
 
     /// A buffer of `length` bytes with arbitrary content. Lengths above 256 KiB and up to 1 MiB use the pool; for
@@ -47,11 +50,21 @@ impl BufferPool {
     pub fn take(self: &Arc<Self>, length: usize, held: Held) -> Buffer {
         if length > MESSAGE_BYTES || length <= MESSAGE_BYTES / 4 {
             let bytes = Some(vec![0; length].into_boxed_slice());
-            return Buffer { bytes, length, pool: None, _held: held };
+            return Buffer {
+                bytes,
+                length,
+                pool: None,
+                _held: held,
+            };
         }
         let bytes = self.free.lock().pop();
         let bytes = bytes.unwrap_or_else(|| vec![0; MESSAGE_BYTES].into_boxed_slice());
-        Buffer { bytes: Some(bytes), length, pool: Some(self.clone()), _held: held }
+        Buffer {
+            bytes: Some(bytes),
+            length,
+            pool: Some(self.clone()),
+            _held: held,
+        }
     }
 }
 
@@ -92,7 +105,10 @@ mod tests {
     #[test]
     fn buffers_come_back_when_the_last_reference_goes() {
         let pool = BufferPool::new(1);
-        let held = || Held { grant: None, stream: Arc::default() };
+        let held = || Held {
+            grant: None,
+            stream: Arc::default(),
+        };
         let mut buffer = pool.take(MESSAGE_BYTES - 5, held());
         buffer.as_mut_slice()[0] = 7;
         let bytes = buffer.freeze();

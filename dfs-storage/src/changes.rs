@@ -64,8 +64,12 @@ impl Change {
         match (self, next) {
             // A reader may report a chunk as removed after its bad copy was set aside. That report says less, so it is
             // ignored.
-            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Removed) => Self::SetAside(copy.clone()),
-            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Added(held)) => Self::Replaced(copy.clone(), held),
+            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Removed) => {
+                Self::SetAside(copy.clone())
+            }
+            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Added(held)) => {
+                Self::Replaced(copy.clone(), held)
+            }
             (_, next) => next,
         }
     }
@@ -153,9 +157,17 @@ impl Changes {
             Change::Removed | Change::SetAside(_) => drop(latest.put(id, false)),
             Change::Deleted => drop(latest.pop(&id)),
         }
-        let news = state.open.get(&id).map_or(change.clone(), |open| open.then(change));
+        let news = state
+            .open
+            .get(&id)
+            .map_or(change.clone(), |open| open.then(change));
         state.open.insert(id, news);
-        if state.open.len() > OPEN_MAX || state.watched.as_ref().is_some_and(|watched| watched.len() > OPEN_MAX) {
+        if state.open.len() > OPEN_MAX
+            || state
+                .watched
+                .as_ref()
+                .is_some_and(|watched| watched.len() > OPEN_MAX)
+        {
             state.open.clear();
             state.watched = None;
             state.overflowed = true;
@@ -174,7 +186,9 @@ impl Changes {
 
     /// Drops the reports of missing chunks that were not sent yet, because a disk is back that may have them.
     pub fn drop_unsent_losses(&self) {
-        self.state().open.retain(|_, change| *change != Change::Removed);
+        self.state()
+            .open
+            .retain(|_, change| *change != Change::Removed);
     }
 
     /// The chunks that were stored or lost last, except those that were deleted on an order.
@@ -186,7 +200,13 @@ impl Changes {
     /// Those of [`Changes::latest`] that were lost.
     #[must_use]
     pub fn latest_lost(&self) -> Vec<ChunkId> {
-        self.state().latest.0.iter().filter(|(_, is_here)| !**is_here).map(|(id, _)| *id).collect()
+        self.state()
+            .latest
+            .0
+            .iter()
+            .filter(|(_, is_here)| !**is_here)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Notes that chunks were deleted on an order from metadata, and triggers a heartbeat.
@@ -277,7 +297,11 @@ impl Changes {
         let mut state = self.state();
         if state.sent.is_empty() && !(state.open.is_empty() && state.notices.is_empty()) {
             let notices = mem::take(&mut state.notices);
-            let mut difference = Difference { seq: state.sent.seq + 1, notices, ..Difference::default() };
+            let mut difference = Difference {
+                seq: state.sent.seq + 1,
+                notices,
+                ..Difference::default()
+            };
             let rest = match state.open.keys().nth(DIFFERENCE_MAX).copied() {
                 Some(id) => state.open.split_off(&id),
                 None => BTreeMap::new(),
@@ -303,7 +327,10 @@ impl Changes {
     pub fn acknowledged(&self, seq: u64) {
         let mut state = self.state();
         if seq == state.sent.seq && !state.sent.is_empty() {
-            state.sent = Difference { seq, ..Difference::default() };
+            state.sent = Difference {
+                seq,
+                ..Difference::default()
+            };
             if state.open.len() > DIFFERENCE_MAX || !state.notices.is_empty() {
                 drop(state);
                 self.wake.notify_one();
@@ -325,21 +352,35 @@ impl Changes {
     /// difference of the same heartbeat was taken, so that metadata may apply the two in any order.
     pub fn adjust(&self, page: &mut Page, after: Option<ChunkId>) {
         let state = self.state();
-        let Some(watched) = &state.watched else { return };
-        let end = if page.last { None } else { page.chunks.last().map(|held| held.id) };
+        let Some(watched) = &state.watched else {
+            return;
+        };
+        let end = if page.last {
+            None
+        } else {
+            page.chunks.last().map(|held| held.id)
+        };
         page.chunks.retain(|held| !watched.contains_key(&held.id));
-        let in_range = |id: ChunkId| after.is_none_or(|after| id > after) && end.is_none_or(|end| id <= end);
-        page.chunks.extend(watched.iter().filter_map(|(id, change)| match change {
-            Change::Added(held) if in_range(*id) => Some(*held),
-            Change::Added(_) | Change::Removed | Change::Deleted | Change::SetAside(_) | Change::Replaced(..) => None,
-        }));
+        let in_range =
+            |id: ChunkId| after.is_none_or(|after| id > after) && end.is_none_or(|end| id <= end);
+        page.chunks
+            .extend(watched.iter().filter_map(|(id, change)| match change {
+                Change::Added(held) if in_range(*id) => Some(*held),
+                Change::Added(_)
+                | Change::Removed
+                | Change::Deleted
+                | Change::SetAside(_)
+                | Change::Replaced(..) => None,
+            }));
         page.chunks.sort_unstable_by_key(|held| held.id);
     }
 
     /// The peers found unreachable since the last call.
     #[must_use]
     pub fn take_unreachable(&self) -> Vec<NodeId> {
-        mem::take(&mut self.state().unreachable).into_iter().collect()
+        mem::take(&mut self.state().unreachable)
+            .into_iter()
+            .collect()
     }
 
     /// Whether changes were dropped since the last call. Only a full inventory can replace them.
@@ -356,7 +397,11 @@ mod tests {
     use super::*;
 
     fn held(n: u8) -> Held {
-        Held { id: ChunkId([n; 32]), file_id: FileId([0; 16]), length: 1 }
+        Held {
+            id: ChunkId([n; 32]),
+            file_id: FileId([0; 16]),
+            length: 1,
+        }
     }
 
     #[test]
@@ -373,9 +418,18 @@ mod tests {
         assert_eq!(changes.difference(), first);
         changes.acknowledged(1);
         let second = changes.difference();
-        assert_eq!((second.seq, &second.added[..], &second.removed[..]), (2, &[held(2)][..], &[held(1).id][..]));
+        assert_eq!(
+            (second.seq, &second.added[..], &second.removed[..]),
+            (2, &[held(2)][..], &[held(1).id][..])
+        );
         changes.acknowledged(2);
-        assert_eq!(changes.difference(), Difference { seq: 2, ..Difference::default() });
+        assert_eq!(
+            changes.difference(),
+            Difference {
+                seq: 2,
+                ..Difference::default()
+            }
+        );
     }
 
     #[test]
@@ -395,7 +449,12 @@ mod tests {
     #[test]
     fn a_copy_that_was_set_aside_is_not_only_missing() {
         let changes = Changes::new();
-        let copy = BadCopy { id: held(1).id, disk: Uuid([1; 16]), path: "/d".into(), reason: "bad".into() };
+        let copy = BadCopy {
+            id: held(1).id,
+            disk: Uuid([1; 16]),
+            path: "/d".into(),
+            reason: "bad".into(),
+        };
         changes.set_aside(copy.clone());
         changes.removed(copy.id);
         // The report is not lost either if a good copy is stored before the next heartbeat.
@@ -406,7 +465,10 @@ mod tests {
                 changes.added(held(1));
             }
             let difference = changes.difference();
-            assert_eq!((difference.set_aside, difference.removed), (vec![copy.clone()], vec![]));
+            assert_eq!(
+                (difference.set_aside, difference.removed),
+                (vec![copy.clone()], vec![])
+            );
             assert_eq!(difference.added, told);
             changes.acknowledged(difference.seq);
         }
@@ -451,13 +513,24 @@ mod tests {
         changes.removed(held(2).id);
         changes.added(held(3));
         changes.drop_unsent_losses();
-        let notice = DiskNotice { id: Uuid([1; 16]), path: "/d".into(), what: DiskEvent::Returned };
+        let notice = DiskNotice {
+            id: Uuid([1; 16]),
+            path: "/d".into(),
+            what: DiskEvent::Returned,
+        };
         changes.notice(notice.clone());
         assert_eq!(changes.difference(), sent, "the notice comes after it");
         changes.acknowledged(sent.seq);
         let next = changes.difference();
-        assert_eq!((next.removed, next.added, next.notices), (vec![], vec![held(3)], vec![notice]));
-        assert_eq!(changes.latest_lost().len(), 2, "the node looks for them again");
+        assert_eq!(
+            (next.removed, next.added, next.notices),
+            (vec![], vec![held(3)], vec![notice])
+        );
+        assert_eq!(
+            changes.latest_lost().len(),
+            2,
+            "the node looks for them again"
+        );
     }
 
     #[test]
@@ -483,7 +556,11 @@ mod tests {
         }
         changes.removed(held(4).id);
         changes.acknowledged(changes.difference().seq);
-        let mut page = Page { chunks: vec![held(2), held(4), held(5), held(6)], damaged: vec![], last: false };
+        let mut page = Page {
+            chunks: vec![held(2), held(4), held(5), held(6)],
+            damaged: vec![],
+            last: false,
+        };
         changes.adjust(&mut page, Some(held(1).id));
         assert_eq!(page.chunks, [held(2), held(5), held(6)]);
         page.last = true;

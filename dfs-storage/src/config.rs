@@ -22,7 +22,12 @@ pub struct Config {
     #[arg(long, env = "DFS_STORAGE_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Name of this node, unique in the cluster
-    #[arg(long, env = "DFS_STORAGE_NAME", default_value = "storage-1", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_NAME",
+        default_value = "storage-1",
+        value_name = "NAME"
+    )]
     pub name: String,
     /// Address to listen on
     #[arg(long, env = "DFS_STORAGE_LISTEN", default_value_t = default_listen(), value_name = "IP:PORT")]
@@ -31,13 +36,30 @@ pub struct Config {
     #[arg(long, env = "DFS_STORAGE_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// Directory for chunks, one for each disk; separate several with commas or repeat the option
-    #[arg(long, env = "DFS_STORAGE_DATA_DIR", value_delimiter = ',', required = true, value_name = "DIR,...")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_DATA_DIR",
+        value_delimiter = ',',
+        required = true,
+        value_name = "DIR,..."
+    )]
     pub data_dir: Vec<PathBuf>,
     /// Metadata nodes, separated by commas
-    #[arg(long, env = "DFS_STORAGE_META", value_delimiter = ',', required = true, value_name = "HOST:PORT,...")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_META",
+        value_delimiter = ',',
+        required = true,
+        value_name = "HOST:PORT,..."
+    )]
     pub meta: Vec<String>,
     /// Failure domain; the copies of a chunk are placed in different ones
-    #[arg(long, env = "DFS_STORAGE_RACK", default_value = "", value_name = "RACK")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_RACK",
+        default_value = "",
+        value_name = "RACK"
+    )]
     pub rack: String,
     /// Maximum bytes of chunks to keep in each data directory [default: the size of the file system]
     #[arg(long, env = "DFS_STORAGE_CAPACITY", value_name = "SIZE")]
@@ -46,7 +68,12 @@ pub struct Config {
     #[arg(long, env = "DFS_STORAGE_RESERVE", value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
     /// Memory for chunk bytes in flight, at least 16M
-    #[arg(long, env = "DFS_STORAGE_MEMORY", default_value = "128M", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_MEMORY",
+        default_value = "128M",
+        value_name = "SIZE"
+    )]
     pub memory: ByteSize,
     /// Threads for network and protocol; raise this only if one thread cannot keep up
     #[arg(long, env = "DFS_STORAGE_WORKER_THREADS", default_value_t = 1, value_name = "N",
@@ -62,42 +89,87 @@ pub struct Config {
           value_parser = clap::value_parser!(u16).range(1..=256))]
     pub repair_streams: u16,
     /// How long a transfer with a peer or client may make no progress before it is aborted
-    #[arg(long, env = "DFS_STORAGE_STALL_TIMEOUT", default_value = "10s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_STALL_TIMEOUT",
+        default_value = "10s",
+        value_name = "TIME"
+    )]
     pub stall_timeout: Span,
     /// Longest time to wait for an answer from a metadata node
-    #[arg(long, env = "DFS_STORAGE_RPC_TIMEOUT", default_value = "3s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_RPC_TIMEOUT",
+        default_value = "3s",
+        value_name = "TIME"
+    )]
     pub rpc_timeout: Span,
     /// First pause between attempts to reach metadata
-    #[arg(long, env = "DFS_STORAGE_BACKOFF_INITIAL", default_value = "100ms", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_BACKOFF_INITIAL",
+        default_value = "100ms",
+        value_name = "TIME"
+    )]
     pub backoff_initial: Span,
     /// Longest pause between attempts to reach metadata
-    #[arg(long, env = "DFS_STORAGE_BACKOFF_MAX", default_value = "2s", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_BACKOFF_MAX",
+        default_value = "2s",
+        value_name = "TIME"
+    )]
     pub backoff_max: Span,
     /// Also check block checksums before sending data to readers, who always check them
     #[arg(long, env = "DFS_STORAGE_VERIFY_READS")]
     pub verify_reads: bool,
     /// Time from the start of one scrub, which verifies every chunk, to the start of the next; 0: only on request
-    #[arg(long, env = "DFS_STORAGE_SCRUB_INTERVAL", default_value = "14d", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_SCRUB_INTERVAL",
+        default_value = "14d",
+        value_name = "TIME"
+    )]
     pub scrub_interval: Span,
     /// Scrub pause as a multiple of the average read time; shortened if the scrub would miss its interval
     #[arg(long, env = "DFS_STORAGE_SCRUB_TRANQUILITY", default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub scrub_tranquility: u16,
     /// How long bad copies are kept in quarantine; longer while no good copy of the chunk is known
-    #[arg(long, env = "DFS_STORAGE_QUARANTINE_KEEP", default_value = "30d", value_name = "TIME")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_QUARANTINE_KEEP",
+        default_value = "30d",
+        value_name = "TIME"
+    )]
     pub quarantine_keep: Span,
     /// Maximum bytes of bad copies kept in the quarantine of each data directory; exceeded while no good copy of a
     /// chunk is known
-    #[arg(long, env = "DFS_STORAGE_QUARANTINE_SIZE", default_value = "4G", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_QUARANTINE_SIZE",
+        default_value = "4G",
+        value_name = "SIZE"
+    )]
     pub quarantine_size: ByteSize,
     /// Address on which Prometheus can fetch metrics, as http://IP:PORT/metrics [default: none]
     #[arg(long, env = "DFS_STORAGE_METRICS", value_name = "IP:PORT")]
     pub metrics: Option<SocketAddr>,
     /// Log filter, in the syntax of the Rust crate tracing-subscriber
-    #[arg(long, env = "DFS_STORAGE_LOG", default_value = "info", value_name = "FILTER")]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_LOG",
+        default_value = "info",
+        value_name = "FILTER"
+    )]
     pub log: String,
     /// Log format
-    #[arg(long, env = "DFS_STORAGE_LOG_FORMAT", default_value = "text", value_enum)]
+    #[arg(
+        long,
+        env = "DFS_STORAGE_LOG_FORMAT",
+        default_value = "text",
+        value_enum
+    )]
     pub log_format: LogFormat,
 }
 
@@ -118,14 +190,18 @@ impl Config {
     /// A mistake, or a call for help; [`ParseError::exit`] tells the user.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
         let config = Self::from_arg_matches(&parse(command(), args)?)?;
-        config.check().map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
+        config
+            .check()
+            .map_err(|message| command().error(clap::error::ErrorKind::ValueValidation, message))?;
         Ok(config)
     }
 
     /// The address that others use.
     #[must_use]
     pub fn advertised(&self) -> String {
-        self.advertise.clone().unwrap_or_else(|| self.listen.to_string())
+        self.advertise
+            .clone()
+            .unwrap_or_else(|| self.listen.to_string())
     }
 
     fn check(&self) -> Result<(), String> {
@@ -133,20 +209,33 @@ impl Config {
         for address in &self.meta {
             check_address(address).map_err(|error| format!("--meta: {error}"))?;
         }
-        if self.data_dir.len() > DATA_DIRS_MAX || self.data_dir.iter().any(|dir| dir.as_os_str().is_empty()) {
-            return Err(format!("--data-dir names 1 to {DATA_DIRS_MAX} directories, and none of them is empty"));
+        if self.data_dir.len() > DATA_DIRS_MAX
+            || self.data_dir.iter().any(|dir| dir.as_os_str().is_empty())
+        {
+            return Err(format!(
+                "--data-dir names 1 to {DATA_DIRS_MAX} directories, and none of them is empty"
+            ));
         }
         if self.name.is_empty() || self.name.len() > 255 {
             return Err("--name must have 1 to 255 bytes".into());
         }
         if !(16 << 20..=64 << 30).contains(&self.memory.0) {
-            return Err(format!("--memory {} is not between 16M and 64G", self.memory));
+            return Err(format!(
+                "--memory {} is not between 16M and 64G",
+                self.memory
+            ));
         }
         let interval = self.scrub_interval.0;
         if !interval.is_zero() && interval < SCRUB_INTERVAL_MIN {
-            return Err(format!("--scrub-interval {} is neither 0 nor at least 1s", self.scrub_interval));
+            return Err(format!(
+                "--scrub-interval {} is neither 0 nor at least 1s",
+                self.scrub_interval
+            ));
         }
-        for (option, span) in [("--stall-timeout", self.stall_timeout), ("--rpc-timeout", self.rpc_timeout)] {
+        for (option, span) in [
+            ("--stall-timeout", self.stall_timeout),
+            ("--rpc-timeout", self.rpc_timeout),
+        ] {
             if span.0.is_zero() {
                 return Err(format!("{option} must not be 0"));
             }
@@ -171,7 +260,10 @@ mod tests {
         assert_eq!(config.meta, ["a:1", "b:2"]);
         let several = load(&["--data-dir", "/e,/f"]).expect("good").data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
-        assert_eq!((config.advertised().as_str(), config.memory.0), ("127.0.0.1:4000", 128 << 20));
+        assert_eq!(
+            (config.advertised().as_str(), config.memory.0),
+            ("127.0.0.1:4000", 128 << 20)
+        );
     }
 
     #[test]
@@ -199,9 +291,15 @@ mod tests {
 
     #[test]
     fn every_option_has_an_environment_variable() {
-        for arg in command().get_arguments().filter(|arg| !["help", "version"].contains(&arg.get_id().as_str())) {
+        for arg in command()
+            .get_arguments()
+            .filter(|arg| !["help", "version"].contains(&arg.get_id().as_str()))
+        {
             let env = format!("DFS_STORAGE_{}", arg.get_id().as_str().to_uppercase());
-            assert_eq!(arg.get_env().and_then(|env| env.to_str()), Some(env.as_str()));
+            assert_eq!(
+                arg.get_env().and_then(|env| env.to_str()),
+                Some(env.as_str())
+            );
         }
     }
 }

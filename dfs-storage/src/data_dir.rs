@@ -37,7 +37,14 @@ const KIND: &str = "storage";
 const FORMAT: u32 = 2;
 /// Files that a new directory may contain: those of an interrupted first start, what mkfs creates at the root of a file
 /// system, and files that were written late, while the disk was being unmounted.
-const HARMLESS: [&str; 6] = ["LOCK", "IDENTITY", "IDENTITY.tmp", "lost+found", METADATA, "SCRUB"];
+const HARMLESS: [&str; 6] = [
+    "LOCK",
+    "IDENTITY",
+    "IDENTITY.tmp",
+    "lost+found",
+    METADATA,
+    "SCRUB",
+];
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +69,9 @@ pub enum DataDirError {
         found: String,
     },
     /// It belongs to a process of another kind.
-    #[error("data directory {path} belongs to a {kind} node of dfs: give the storage node its own --data-dir")]
+    #[error(
+        "data directory {path} belongs to a {kind} node of dfs: give the storage node its own --data-dir"
+    )]
     OtherKind {
         /// The directory.
         path: PathBuf,
@@ -291,7 +300,10 @@ impl DataDir {
     /// Why it cannot be used, and what to do about it.
     pub fn open(path: &Path, name: &str) -> Result<Self, DataDirError> {
         let claim = Claim::take(path)?;
-        let uuid = claim.stamp.as_ref().map_or_else(Uuid::random, |stamp| stamp.uuid);
+        let uuid = claim
+            .stamp
+            .as_ref()
+            .map_or_else(Uuid::random, |stamp| stamp.uuid);
         let membership = claim.stamp.as_ref().and_then(|stamp| stamp.membership);
         claim.into_dir(uuid, name, membership)
     }
@@ -337,9 +349,11 @@ impl DataDir {
                 theirs: membership.epoch,
             }),
             Some(ours) if ours == membership => Ok(()),
-            Some(ours) if ours.epoch == membership.epoch => {
-                Err(DataDirError::OtherNode { path: self.path.clone(), ours: ours.node, theirs: membership.node })
-            }
+            Some(ours) if ours.epoch == membership.epoch => Err(DataDirError::OtherNode {
+                path: self.path.clone(),
+                ours: ours.node,
+                theirs: membership.node,
+            }),
             // Restored metadata may not know a node that was added after the backup, and then gives it a new number.
             _ => {
                 self.stamp(Some(membership))?;
@@ -367,18 +381,28 @@ impl DataDir {
         if present == text {
             return Ok(());
         }
-        let Err(source) = write_file(&self.path, IDENTITY, text.as_bytes()) else { return Ok(()) };
+        let Err(source) = write_file(&self.path, IDENTITY, text.as_bytes()) else {
+            return Ok(());
+        };
         // Only the name or the mount points are outdated. A full disk must stay usable, so that it can be read and
         // emptied.
         let is_detail = toml::from_str(&present).is_ok_and(|present| {
-            toml::to_string(&IdentityFile { name: self.name.clone(), mounts: self.mounts.clone(), ..present })
-                .is_ok_and(|present| present == text)
+            toml::to_string(&IdentityFile {
+                name: self.name.clone(),
+                mounts: self.mounts.clone(),
+                ..present
+            })
+            .is_ok_and(|present| present == text)
         });
         if is_detail {
             tracing::warn!(path = %path.display(), error = %source, "cannot save the name and the mount points");
             return Ok(());
         }
-        Err(DataDirError::Io { action: "write", path, source })
+        Err(DataDirError::Io {
+            action: "write",
+            path,
+            source,
+        })
     }
 }
 
@@ -387,7 +411,10 @@ impl DataDir {
 #[must_use]
 pub fn metadata(dir: &Path) -> Vec<String> {
     let text = fs::read_to_string(dir.join(METADATA)).unwrap_or_default();
-    text.lines().map(str::to_owned).filter(|line| dfs_proto::transport::check_address(line).is_ok()).collect()
+    text.lines()
+        .map(str::to_owned)
+        .filter(|line| dfs_proto::transport::check_address(line).is_ok())
+        .collect()
 }
 
 /// Saves the addresses of the metadata nodes in the directory `dir`.
@@ -395,7 +422,10 @@ pub fn metadata(dir: &Path) -> Vec<String> {
 /// # Errors
 /// The disk failed.
 pub fn remember_metadata(dir: &Path, addresses: &[String]) -> Result<(), DataDirError> {
-    let text: String = addresses.iter().map(|address| format!("{address}\n")).collect();
+    let text: String = addresses
+        .iter()
+        .map(|address| format!("{address}\n"))
+        .collect();
     write_file(dir, METADATA, text.as_bytes()).map_err(|source| DataDirError::Io {
         action: "write",
         path: dir.join(METADATA),
@@ -411,7 +441,9 @@ pub fn remember_metadata(dir: &Path, addresses: &[String]) -> Result<(), DataDir
 pub(crate) fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let write = || durable::write_file(&dir.join(name), bytes);
     match write() {
-        Err(error) if durable::is_full(&error) => durable::remove_file(&dir.join(PROBE)).and_then(|()| write()),
+        Err(error) if durable::is_full(&error) => {
+            durable::remove_file(&dir.join(PROBE)).and_then(|()| write())
+        }
         written => written,
     }
 }
@@ -426,7 +458,12 @@ pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), Trouble> {
     match read_identity(dir) {
         Ok(Some(stamp)) if stamp.disk == Some(disk) => {}
         Ok(Some(_)) => return Err(Trouble::Gone("another disk is in its place".into())),
-        Ok(None) => return Err(Trouble::Gone(format!("{} is not there any more", path.display()))),
+        Ok(None) => {
+            return Err(Trouble::Gone(format!(
+                "{} is not there any more",
+                path.display()
+            )));
+        }
         Err(DataDirError::Io { source, .. }) => return Err(failed(source)),
         Err(error) => return Err(Trouble::Gone(error.to_string())),
     }
@@ -437,22 +474,38 @@ pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), Trouble> {
         return Ok(());
     }
     // Through one descriptor, because another thread may remove the file to make room.
-    let write = |mut file: fs::File| file.write_all(disk.to_string().as_bytes()).and_then(|()| file.sync_all());
-    fs::File::create(dir.join(PROBE)).and_then(write).map_err(failed)
+    let write = |mut file: fs::File| {
+        file.write_all(disk.to_string().as_bytes())
+            .and_then(|()| file.sync_all())
+    };
+    fs::File::create(dir.join(PROBE))
+        .and_then(write)
+        .map_err(failed)
 }
 
 /// Refuses a directory with files but no identity, before anything is written to it.
 fn check_foreign(path: &Path) -> Result<(), DataDirError> {
     let identity = path.join(IDENTITY);
     // An identity that cannot be examined is there: the disk is damaged, not foreign.
-    if identity.try_exists().map_err(|source| DataDirError::Io { action: "look at", path: identity, source })? {
+    if identity.try_exists().map_err(|source| DataDirError::Io {
+        action: "look at",
+        path: identity,
+        source,
+    })? {
         return Ok(());
     }
-    let failed = |source| DataDirError::Io { action: "list data directory", path: path.into(), source };
+    let failed = |source| DataDirError::Io {
+        action: "list data directory",
+        path: path.into(),
+        source,
+    };
     for entry in fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         if !HARMLESS.iter().any(|harmless| name == *harmless) {
-            return Err(DataDirError::Foreign { path: path.into(), found: name.to_string_lossy().into_owned() });
+            return Err(DataDirError::Foreign {
+                path: path.into(),
+                found: name.to_string_lossy().into_owned(),
+            });
         }
     }
     Ok(())
@@ -485,7 +538,11 @@ impl Claim {
     /// # Errors
     /// Why it cannot be used, and what to do about it.
     pub(crate) fn take(path: &Path) -> Result<Self, DataDirError> {
-        let failed = |source| DataDirError::Io { action: "create data directory", path: path.into(), source };
+        let failed = |source| DataDirError::Io {
+            action: "create data directory",
+            path: path.into(),
+            source,
+        };
         durable::create_dir_all(path).map_err(failed)?;
         Self::take_present(path)
     }
@@ -495,15 +552,31 @@ impl Claim {
     /// # Errors
     /// As [`Claim::take`].
     pub(crate) fn take_present(path: &Path) -> Result<Self, DataDirError> {
-        let failed = |source| DataDirError::Io { action: "lock data directory", path: path.into(), source };
+        let failed = |source| DataDirError::Io {
+            action: "lock data directory",
+            path: path.into(),
+            source,
+        };
         check_foreign(path)?;
         let lock = durable::lock_dir(path).map_err(failed)?;
         let lock = lock.ok_or_else(|| DataDirError::Locked { path: path.into() })?;
-        let not_private = |source| DataDirError::Io { action: "set mode 0700 on", path: path.into(), source };
+        let not_private = |source| DataDirError::Io {
+            action: "set mode 0700 on",
+            path: path.into(),
+            source,
+        };
         durable::make_private(path).map_err(not_private)?;
         let stamp = read_identity(path)?;
-        let mounts = stamp.as_ref().map(|stamp| stamp.mounts.clone()).unwrap_or_default();
-        Ok(Self { path: path.into(), stamp, mounts, lock })
+        let mounts = stamp
+            .as_ref()
+            .map(|stamp| stamp.mounts.clone())
+            .unwrap_or_default();
+        Ok(Self {
+            path: path.into(),
+            stamp,
+            mounts,
+            lock,
+        })
     }
 
     /// Takes the directory into use for the node `uuid`.
@@ -519,11 +592,15 @@ impl Claim {
         // A process that started before the metadata was restored may still have the old epoch. It must not overwrite a
         // later one.
         let is_later = |seen: &Membership| {
-            membership.is_some_and(|given| seen.cluster == given.cluster && seen.epoch > given.epoch)
+            membership
+                .is_some_and(|given| seen.cluster == given.cluster && seen.epoch > given.epoch)
         };
         let seen = self.stamp.as_ref().and_then(|stamp| stamp.membership);
         let membership = seen.filter(is_later).or(membership);
-        let disk = self.stamp.and_then(|stamp| stamp.disk).unwrap_or_else(Uuid::random);
+        let disk = self
+            .stamp
+            .and_then(|stamp| stamp.disk)
+            .unwrap_or_else(Uuid::random);
         let dir = DataDir {
             path: self.path,
             uuid,
@@ -553,38 +630,80 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(DataDirError::Io { action: "read", path, source }),
+        Err(source) => {
+            return Err(DataDirError::Io {
+                action: "read",
+                path,
+                source,
+            });
+        }
     };
-    let damaged = |reason: String| DataDirError::Damaged { path: path.clone(), reason };
+    let damaged = |reason: String| DataDirError::Damaged {
+        path: path.clone(),
+        reason,
+    };
     // The kind is checked first, because the files of other kinds have other fields.
     let kind: Kind = toml::from_str(&text).map_err(|e| damaged(e.message().into()))?;
     match kind.kind {
         Some(kind) if kind == KIND => {}
-        Some(kind) => return Err(DataDirError::OtherKind { path: dir.into(), kind }),
+        Some(kind) => {
+            return Err(DataDirError::OtherKind {
+                path: dir.into(),
+                kind,
+            });
+        }
         None => return Err(damaged("no kind in it".into())),
     }
     let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.message().into()))?;
     if file.format != FORMAT {
-        return Err(DataDirError::Format { path: dir.into(), format: file.format });
+        return Err(DataDirError::Format {
+            path: dir.into(),
+            format: file.format,
+        });
     }
-    let uuid = file.node_uuid.parse().map_err(|e| damaged(format!("{e}")))?;
-    let disk = file.disk_uuid.map(|text| text.parse()).transpose().map_err(|e| damaged(format!("{e}")))?;
+    let uuid = file
+        .node_uuid
+        .parse()
+        .map_err(|e| damaged(format!("{e}")))?;
+    let disk = file
+        .disk_uuid
+        .map(|text| text.parse())
+        .transpose()
+        .map_err(|e| damaged(format!("{e}")))?;
     let membership = match (file.cluster_id, file.node_id) {
         (Some(cluster), Some(node)) => {
             let cluster = cluster.parse().map_err(|e| damaged(format!("{e}")))?;
-            Some(Membership { cluster, node: NodeId(node), epoch: file.epoch })
+            Some(Membership {
+                cluster,
+                node: NodeId(node),
+                epoch: file.epoch,
+            })
         }
         (None, None) => None,
-        _ => return Err(damaged("cluster without node or node without cluster".into())),
+        _ => {
+            return Err(damaged(
+                "cluster without node or node without cluster".into(),
+            ));
+        }
     };
-    Ok(Some(Stamp { uuid, disk, name: file.name, membership, mounts: file.mounts }))
+    Ok(Some(Stamp {
+        uuid,
+        disk,
+        name: file.name,
+        membership,
+        mounts: file.mounts,
+    }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MEMBER: Membership = Membership { cluster: ClusterId([1; 16]), node: NodeId(4), epoch: 0 };
+    const MEMBER: Membership = Membership {
+        cluster: ClusterId([1; 16]),
+        node: NodeId(4),
+        epoch: 0,
+    };
 
     #[test]
     fn identity_survives_and_contradictions_are_refused() {
@@ -597,26 +716,55 @@ mod tests {
         drop(dir);
         let mut dir = DataDir::open(&path, "renamed").expect("again");
         assert_eq!((dir.uuid(), dir.membership()), (uuid, Some(MEMBER)));
-        let other = Membership { cluster: ClusterId([2; 16]), ..MEMBER };
-        assert!(matches!(dir.join(other), Err(DataDirError::OtherCluster { .. })));
-        let other = Membership { node: NodeId(5), ..MEMBER };
-        assert!(matches!(dir.join(other), Err(DataDirError::OtherNode { .. })));
-        assert!(matches!(DataDir::open(&path, "second"), Err(DataDirError::Locked { .. })));
+        let other = Membership {
+            cluster: ClusterId([2; 16]),
+            ..MEMBER
+        };
+        assert!(matches!(
+            dir.join(other),
+            Err(DataDirError::OtherCluster { .. })
+        ));
+        let other = Membership {
+            node: NodeId(5),
+            ..MEMBER
+        };
+        assert!(matches!(
+            dir.join(other),
+            Err(DataDirError::OtherNode { .. })
+        ));
+        assert!(matches!(
+            DataDir::open(&path, "second"),
+            Err(DataDirError::Locked { .. })
+        ));
         // Restored metadata may assign another number; the old membership is refused from then on.
-        let restored = Membership { node: NodeId(9), epoch: 3, ..MEMBER };
+        let restored = Membership {
+            node: NodeId(9),
+            epoch: 3,
+            ..MEMBER
+        };
         dir.join(restored).expect("a later epoch");
-        assert!(matches!(dir.join(MEMBER), Err(DataDirError::FormerMetadata { .. })));
-        remember_metadata(&path, &["h:1".into(), "nonsense".into(), "h:2".into()]).expect("written");
+        assert!(matches!(
+            dir.join(MEMBER),
+            Err(DataDirError::FormerMetadata { .. })
+        ));
+        remember_metadata(&path, &["h:1".into(), "nonsense".into(), "h:2".into()])
+            .expect("written");
         drop(dir);
         let dir = DataDir::open(&path, "again").expect("again");
-        assert_eq!((dir.membership(), metadata(&path)), (Some(restored), vec!["h:1".to_owned(), "h:2".to_owned()]));
+        assert_eq!(
+            (dir.membership(), metadata(&path)),
+            (Some(restored), vec!["h:1".to_owned(), "h:2".to_owned()])
+        );
     }
 
     #[test]
     fn foreign_directories_are_refused_untouched() {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::write(tmp.path().join("holiday.jpg"), b"x").expect("write");
-        assert!(matches!(DataDir::open(tmp.path(), "s"), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(
+            DataDir::open(tmp.path(), "s"),
+            Err(DataDirError::Foreign { .. })
+        ));
         assert_eq!(fs::read_dir(tmp.path()).expect("list").count(), 1);
     }
 
@@ -626,12 +774,20 @@ mod tests {
             ("kind = \"meta\"\nraft_id = 1\n", "belongs to a meta node"),
             ("kind = 7", "damaged"),
             ("name = \"x\"", "damaged"),
-            ("kind = \"storage\"\nformat = 9\nnode_uuid = \"\"\nname = \"\"\n", "format 9"),
-            ("kind = \"storage\"\nformat = 2\nnode_uuid = \"zz\"\nname = \"\"\n", "damaged"),
+            (
+                "kind = \"storage\"\nformat = 9\nnode_uuid = \"\"\nname = \"\"\n",
+                "format 9",
+            ),
+            (
+                "kind = \"storage\"\nformat = 2\nnode_uuid = \"zz\"\nname = \"\"\n",
+                "damaged",
+            ),
         ] {
             let tmp = tempfile::tempdir().expect("tmp");
             fs::write(tmp.path().join(IDENTITY), text).expect("write");
-            let error = DataDir::open(tmp.path(), "s").expect_err("refused").to_string();
+            let error = DataDir::open(tmp.path(), "s")
+                .expect_err("refused")
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

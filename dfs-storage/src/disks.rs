@@ -19,7 +19,10 @@ pub use disk::{Disk, Limits};
 pub use health::Verdict;
 
 use crate::{
-    engine::{ChunkEngine, ChunkFacts, ChunkWriter, EngineError, Held, Page, StoredChunk, Usage, disk::DiskEngine},
+    engine::{
+        ChunkEngine, ChunkFacts, ChunkWriter, EngineError, Held, Page, StoredChunk, Usage,
+        disk::DiskEngine,
+    },
     pool::PoolPlace,
 };
 
@@ -40,7 +43,10 @@ impl Disks {
     #[must_use]
     pub fn new(disks: Vec<Arc<Disk>>) -> Self {
         assert!(!disks.is_empty(), "a node has a disk");
-        Self { disks, doubles: tokio::sync::Mutex::default() }
+        Self {
+            disks,
+            doubles: tokio::sync::Mutex::default(),
+        }
     }
 
     /// All disks, including failed ones.
@@ -72,7 +78,8 @@ impl Disks {
         &'a self,
         ask: impl Fn(&'a Arc<Disk>) -> Result<Option<T>, EngineError>,
     ) -> Result<Option<T>, EngineError> {
-        let (mut failure, mut asked) = (None, false);
+        let mut failure = None;
+        let mut asked = false;
         for disk in self.working() {
             asked = true;
             match ask(disk) {
@@ -111,14 +118,18 @@ impl Disks {
         if let [disk] = disks[..] {
             return Ok(vec![disk.with(ask)?]);
         }
-        let (ask, place) = (&ask, PoolPlace::current());
+        let ask = &ask;
+        let place = PoolPlace::current();
         std::thread::scope(|scope| {
             let begin = |disk: &'a Arc<Disk>| {
                 let place = place.clone();
                 scope.spawn(move || PoolPlace::share(place, || disk.with(ask)))
             };
             let threads: Vec<_> = disks.into_iter().map(begin).collect();
-            threads.into_iter().map(|thread| thread.join().expect("disk work does not panic")).collect()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("disk work does not panic"))
+                .collect()
         })
     }
 
@@ -132,10 +143,19 @@ impl Disks {
     ///
     /// # Errors
     /// A disk failed.
-    pub fn ids(&self, after: Option<ChunkId>, limit: usize) -> Result<(Vec<ChunkId>, bool), EngineError> {
+    pub fn ids(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<(Vec<ChunkId>, bool), EngineError> {
         let each = self.share(limit);
         let lists = self.ask_all(|engine| engine.ids(after, each))?;
-        let end = lists.iter().filter(|ids| ids.len() >= each).filter_map(|ids| ids.last()).min().copied();
+        let end = lists
+            .iter()
+            .filter(|ids| ids.len() >= each)
+            .filter_map(|ids| ids.last())
+            .min()
+            .copied();
         let mut ids = lists.concat();
         ids.retain(|id| end.is_none_or(|end| *id <= end));
         ids.sort_unstable();
@@ -149,15 +169,27 @@ impl Disks {
     pub fn names(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
         let (mut ids, last) = self.ids(after, limit)?;
         ids.dedup();
-        let held = |id| Held { id, file_id: FileId([0; 16]), length: 0 };
-        Ok(Page { chunks: ids.into_iter().map(held).collect(), last, damaged: vec![] })
+        let held = |id| Held {
+            id,
+            file_id: FileId([0; 16]),
+            length: 0,
+        };
+        Ok(Page {
+            chunks: ids.into_iter().map(held).collect(),
+            last,
+            damaged: vec![],
+        })
     }
 
     /// Begins to write a chunk, on the same disk as other writes with this `chosen`.
     ///
     /// # Errors
     /// As [`ChunkEngine::begin`].
-    pub fn begin_on(&self, chosen: &Chosen, facts: ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    pub fn begin_on(
+        &self,
+        chosen: &Chosen,
+        facts: ChunkFacts,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
         // A disk that has the chunk is used again, because a second copy on another disk would be useless.
         match self.holder(facts.id) {
             Ok(Some(disk)) => disk.begin(facts),
@@ -171,7 +203,11 @@ impl Disks {
 
     /// Begins to write on the chosen disk, which is the one with the most free space if none was chosen yet, or on the
     /// next one if that fails.
-    fn begin_on_best(&self, chosen: &Chosen, facts: &ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    fn begin_on_best(
+        &self,
+        chosen: &Chosen,
+        facts: &ChunkFacts,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
         let mut ranked: Vec<(u64, &Arc<Disk>)> = Vec::with_capacity(self.disks.len());
         let mut failure = None;
         for disk in self.working() {
@@ -198,7 +234,8 @@ impl Disks {
 
 /// Available bytes in millionths of the capacity.
 fn room(usage: Usage) -> u64 {
-    let millionths = u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
+    let millionths =
+        u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
     u64::try_from(millionths).unwrap_or(u64::MAX)
 }
 
@@ -216,7 +253,8 @@ impl ChunkEngine for Disks {
     }
 
     fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        let (mut existed, mut failure) = (false, None);
+        let mut existed = false;
+        let mut failure = None;
         // Two simultaneous writes may have stored the chunk on two disks if one of these failed, so all are asked. A disk
         // that cannot read one of its directories must not hold up the deletion of what is on another one.
         for disk in self.working() {
@@ -234,7 +272,10 @@ impl ChunkEngine for Disks {
     fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
         // Without a working disk the list is empty, and metadata should know that.
         let each = self.share(limit);
-        Ok(merge(self.ask_all(|engine| engine.list(after, each))?, limit))
+        Ok(merge(
+            self.ask_all(|engine| engine.list(after, each))?,
+            limit,
+        ))
     }
 
     fn usage(&self) -> Result<Usage, EngineError> {
@@ -252,8 +293,16 @@ impl ChunkEngine for Disks {
 
 /// Merges pages of the same range of ids from several disks. The result ends where the first incomplete page ends.
 fn merge(pages: Vec<Page>, limit: usize) -> Page {
-    let end = pages.iter().filter(|page| !page.last).filter_map(|page| page.chunks.last()).map(|held| held.id).min();
-    let mut merged = Page { last: pages.iter().all(|page| page.last), ..Page::default() };
+    let end = pages
+        .iter()
+        .filter(|page| !page.last)
+        .filter_map(|page| page.chunks.last())
+        .map(|held| held.id)
+        .min();
+    let mut merged = Page {
+        last: pages.iter().all(|page| page.last),
+        ..Page::default()
+    };
     for page in pages {
         merged.chunks.extend(page.chunks);
         page.damaged.into_iter().for_each(|id| merged.damaged(id));
@@ -281,36 +330,60 @@ mod tests {
     use crate::data_dirs::DataDirs;
 
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> Page {
-        let held = |n: &u8| Held { id: ChunkId([*n; 32]), file_id: FileId([0; 16]), length: 1 };
-        let rest: Vec<_> = ids.iter().filter(|n| after.is_none_or(|after| **n > after)).map(held).collect();
-        Page { last: rest.len() <= limit, chunks: rest.into_iter().take(limit).collect(), damaged: vec![] }
-    }
-
-    proptest! {
-        #[test]
-        fn merged_pages_list_every_chunk_once(
-            disks in proptest::collection::vec(proptest::collection::btree_set(any::<u8>(), 0..40), 1..4),
-            limit in 1..12usize,
-        ) {
-            let (mut after, mut seen) = (None, Vec::new());
-            for round in 0.. {
-                prop_assert!(round < 200, "ends");
-                let merged = merge(disks.iter().map(|ids| page(ids, after, limit)).collect(), limit);
-                prop_assert!(merged.last || !merged.chunks.is_empty());
-                seen.extend(merged.chunks.iter().map(|held| held.id.0[0]));
-                after = merged.chunks.last().map(|held| held.id.0[0]).or(after);
-                if merged.last {
-                    break;
-                }
-            }
-            let all: BTreeSet<u8> = disks.iter().flatten().copied().collect();
-            prop_assert_eq!(seen, all.into_iter().collect::<Vec<_>>());
+        let held = |n: &u8| Held {
+            id: ChunkId([*n; 32]),
+            file_id: FileId([0; 16]),
+            length: 1,
+        };
+        let rest: Vec<_> = ids
+            .iter()
+            .filter(|n| after.is_none_or(|after| **n > after))
+            .map(held)
+            .collect();
+        Page {
+            last: rest.len() <= limit,
+            chunks: rest.into_iter().take(limit).collect(),
+            damaged: vec![],
         }
     }
 
+    proptest! {
+            #[test]
+            fn merged_pages_list_every_chunk_once(
+                disks in proptest::collection::vec(proptest::collection::btree_set(any::<u8>(), 0..40), 1..4),
+                limit in 1..12usize,
+            ) {
+                let mut after = None;
+    let mut seen = Vec::new();
+                for round in 0.. {
+                    prop_assert!(round < 200, "ends");
+                    let merged = merge(disks.iter().map(|ids| page(ids, after, limit)).collect(), limit);
+                    prop_assert!(merged.last || !merged.chunks.is_empty());
+                    seen.extend(merged.chunks.iter().map(|held| held.id.0[0]));
+                    after = merged.chunks.last().map(|held| held.id.0[0]).or(after);
+                    if merged.last {
+                        break;
+                    }
+                }
+                let all: BTreeSet<u8> = disks.iter().flatten().copied().collect();
+                prop_assert_eq!(seen, all.into_iter().collect::<Vec<_>>());
+            }
+        }
+
     fn two_disks(dir: &std::path::Path) -> Disks {
-        let dirs = DataDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1").expect("opens").dirs;
-        let open = |(path, dir)| Arc::new(Disk::open(path, dir, Limits { share: 2, ..Limits::default() }));
+        let dirs = DataDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1")
+            .expect("opens")
+            .dirs;
+        let open = |(path, dir)| {
+            Arc::new(Disk::open(
+                path,
+                dir,
+                Limits {
+                    share: 2,
+                    ..Limits::default()
+                },
+            ))
+        };
         Disks::new(dirs.into_iter().map(open).collect())
     }
 
@@ -324,13 +397,17 @@ mod tests {
             let place = disks[bad].path().join("chunks/07");
             std::fs::write(&place, "not a directory").expect("writes");
             let mut writer = disks[good].begin(facts.clone()).expect("begins");
-            writer.append(&[bytes::Bytes::from_static(b"x")]).expect("appends");
+            writer
+                .append(&[bytes::Bytes::from_static(b"x")])
+                .expect("appends");
             writer.finish().expect("finishes");
             let both = Disks::new(disks.into_iter().cloned().collect());
             assert!(both.delete(facts.id).expect("deleted"));
-            both.delete(facts.id).expect_err("there may be another copy where nothing can be read");
+            both.delete(facts.id)
+                .expect_err("there may be another copy where nothing can be read");
             std::fs::remove_file(&place).expect("removes");
-            std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07")).expect("removes");
+            std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07"))
+                .expect("removes");
         }
     }
 
@@ -338,12 +415,14 @@ mod tests {
     fn all_disks_are_asked_at_the_same_time() {
         let dir = tempfile::tempdir().expect("tmp");
         let disks = two_disks(dir.path());
-        let (asked, all) = (Mutex::new(0), Condvar::new());
+        let asked = Mutex::new(0);
+        let all = Condvar::new();
         let together = disks.ask_all(|_| {
             let mut asked = asked.lock();
             *asked += 1;
             all.notify_all();
-            let waited = all.wait_while_for(&mut asked, |asked| *asked < 2, Duration::from_secs(10));
+            let waited =
+                all.wait_while_for(&mut asked, |asked| *asked < 2, Duration::from_secs(10));
             Ok(!waited.timed_out())
         });
         assert_eq!(together.expect("both work"), [true, true]);

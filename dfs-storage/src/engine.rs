@@ -49,9 +49,16 @@ pub struct ChunkFacts {
 impl ChunkFacts {
     /// Those of a chunk with these bytes.
     pub(crate) fn of(id: ChunkId, bytes: &[u8]) -> Self {
-        let (sha256, block_crcs) = (checksum::sha256(bytes), checksum::block_crcs(bytes));
+        let sha256 = checksum::sha256(bytes);
+        let block_crcs = checksum::block_crcs(bytes);
         let length = u32::try_from(bytes.len()).expect("a chunk");
-        Self { id, file_id: FileId([0; 16]), length, sha256, block_crcs }
+        Self {
+            id,
+            file_id: FileId([0; 16]),
+            length,
+            sha256,
+            block_crcs,
+        }
     }
 }
 
@@ -64,9 +71,14 @@ impl ChunkFacts {
     pub fn check_blocks(&self, offset: u32, bytes: &[u8]) -> Result<(), BlockMismatch> {
         let first = offset as usize / BLOCK_BYTES;
         for (block, part) in (first..).zip(bytes.chunks(BLOCK_BYTES)) {
-            let (found, expected) = (checksum::crc32c(part), self.block_crcs.get(block).copied().unwrap_or(0));
+            let found = checksum::crc32c(part);
+            let expected = self.block_crcs.get(block).copied().unwrap_or(0);
             if found != expected {
-                return Err(BlockMismatch { block, expected, found });
+                return Err(BlockMismatch {
+                    block,
+                    expected,
+                    found,
+                });
             }
         }
         Ok(())
@@ -208,9 +220,17 @@ impl EngineError {
     /// An I/O error; [`EngineError::NoSpace`] if it means that the disk is full.
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         if durable::is_full(&source) {
-            return Self::NoSpace { path: path.into(), wanted: 0, available: 0 };
+            return Self::NoSpace {
+                path: path.into(),
+                wanted: 0,
+                available: 0,
+            };
         }
-        Self::Io { action, path: path.into(), source }
+        Self::Io {
+            action,
+            path: path.into(),
+            source,
+        }
     }
 
     /// Whether the error may affect only one file, whose sectors or inode are bad, rather than all files.
@@ -223,7 +243,9 @@ impl EngineError {
     /// process may not access. If that applies to all files of a disk, its probes find out.
     #[must_use]
     pub fn is_of_the_disk(&self) -> bool {
-        let Self::Io { source, .. } = self else { return false };
+        let Self::Io { source, .. } = self else {
+            return false;
+        };
         source.kind() != io::ErrorKind::PermissionDenied && !limits::is_reached(source)
     }
 

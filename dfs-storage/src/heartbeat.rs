@@ -69,7 +69,9 @@ pub enum Fatal {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// Metadata was restored from a backup that does not know this node, so its number has changed.
-    #[error("this node was renumbered to {0} after a metadata restore; the new number is saved, so restart the node")]
+    #[error(
+        "this node was renumbered to {0} after a metadata restore; the new number is saved, so restart the node"
+    )]
     Renumbered(dfs_common::NodeId),
     /// Metadata refuses this node permanently.
     #[error("metadata refuses this node: {0}")]
@@ -125,7 +127,12 @@ impl Heartbeat {
         deletes: Deletes,
         repairs: Repairs,
     ) -> Self {
-        let known = node.scrubs.iter().map(|scrub| scrub.ordered()).max().unwrap_or(0);
+        let known = node
+            .scrubs
+            .iter()
+            .map(|scrub| scrub.ordered())
+            .max()
+            .unwrap_or(0);
         Self {
             node,
             meta,
@@ -154,7 +161,9 @@ impl Heartbeat {
     /// Why the node must stop.
     pub async fn run(mut self) -> Result<std::convert::Infallible, Fatal> {
         loop {
-            self.node.incarnation.store(rand::random(), Ordering::Relaxed);
+            self.node
+                .incarnation
+                .store(rand::random(), Ordering::Relaxed);
             self.register().await?;
             self.repeat_losses();
             self.beat().await;
@@ -170,7 +179,8 @@ impl Heartbeat {
     /// Registers the node, however long it takes.
     async fn register(&mut self) -> Result<(), Fatal> {
         let mut backoff = Backoff::new(Policy::default());
-        let (mut is_full, mut refusal) = (false, String::new());
+        let mut is_full = false;
+        let mut refusal = String::new();
         loop {
             self.refresh_usage().await;
             let request = self.registration();
@@ -189,13 +199,19 @@ impl Heartbeat {
                 Ok((membership, response)) => match self.join(membership, &response).await {
                     // Restored metadata has a new epoch, which must be saved before the node follows any order. Until
                     // then it serves what it has. Registering again shows metadata that it is alive.
-                    Err(Fatal::DataDir(DataDirError::Io { source, .. })) if durable::is_full(&source) => {
+                    Err(Fatal::DataDir(DataDirError::Io { source, .. }))
+                        if durable::is_full(&source) =>
+                    {
                         if !std::mem::replace(&mut is_full, true) {
                             tracing::error!(
                                 "no data directory has space for the new identity of this node: delete other files there"
                             );
                         }
-                        sleep(Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1)).await;
+                        sleep(
+                            Duration::from_millis(response.heartbeat_ms)
+                                .clamp(INTERVAL.0, INTERVAL.1),
+                        )
+                        .await;
                     }
                     joined => return joined,
                 },
@@ -219,7 +235,10 @@ impl Heartbeat {
     }
 
     fn registration(&self) -> RegisterNodeRequest {
-        let cluster = self.stamps.membership().map(|member| convert::id_bytes(member.cluster.as_bytes()));
+        let cluster = self
+            .stamps
+            .membership()
+            .map(|member| convert::id_bytes(member.cluster.as_bytes()));
         RegisterNodeRequest {
             node_uuid: convert::id_bytes(self.stamps.uuid().as_bytes()),
             cluster_id: cluster.unwrap_or_default(),
@@ -234,18 +253,29 @@ impl Heartbeat {
         }
     }
 
-    async fn join(&mut self, membership: Membership, response: &RegisterNodeResponse) -> Result<(), Fatal> {
+    async fn join(
+        &mut self,
+        membership: Membership,
+        response: &RegisterNodeResponse,
+    ) -> Result<(), Fatal> {
         crash::point(Point::NodeRegistered);
         self.stamps.join(membership, &self.node.pool).await?;
         self.learn(&response.meta_addresses);
-        if self.node.membership.get().is_some_and(|ours| ours.node != membership.node) {
+        if self
+            .node
+            .membership
+            .get()
+            .is_some_and(|ours| ours.node != membership.node)
+        {
             return Err(Fatal::Renumbered(membership.node));
         }
         let _ = self.node.membership.set(membership);
         self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
         self.failing = false;
-        (self.page, self.page_wanted) = (None, None);
-        let (node, cluster) = (membership.node, membership.cluster);
+        self.page = None;
+        self.page_wanted = None;
+        let node = membership.node;
+        let cluster = membership.cluster;
         tracing::info!(%node, %cluster, interval = ?self.interval, "registered with metadata");
         Ok(())
     }
@@ -262,7 +292,9 @@ impl Heartbeat {
                 Some(page) = self.pages.1.recv() => self.page_read(page),
             }
             if self.node.changes.take_overflow() {
-                tracing::info!("too many changes to report one by one: registering again with a full inventory");
+                tracing::info!(
+                    "too many changes to report one by one: registering again with a full inventory"
+                );
                 return;
             }
             let start = Instant::now();
@@ -279,7 +311,11 @@ impl Heartbeat {
                         tracing::info!("metadata does not know this node's run: registering again");
                         return;
                     } else {
-                        next = if answer.more { start } else { start + self.interval };
+                        next = if answer.more {
+                            start
+                        } else {
+                            start + self.interval
+                        };
                         self.obey(answer);
                     }
                 }
@@ -297,19 +333,34 @@ impl Heartbeat {
         let unreachable = self.node.changes.take_unreachable();
         let confirmed = self.node.changes.take_confirmed();
         let inventory_due = self.node.changes.take_inventory_due();
-        let mut request =
-            message::heartbeat(&self.node, self.incarnation(), self.usage, &unreachable, self.page.as_ref())?;
-        request.confirmed = confirmed.iter().map(|id| convert::id_bytes(id.as_bytes())).collect();
+        let mut request = message::heartbeat(
+            &self.node,
+            self.incarnation(),
+            self.usage,
+            &unreachable,
+            self.page.as_ref(),
+        )?;
+        request.confirmed = confirmed
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
         request.disks = self.disks.iter().map(Into::into).collect();
         let (carried_out, saved) = &mut self.scrub_order;
         // The leader repeats an order until it hears that this node will not forget it.
-        if self.node.scrubs.iter().any(|scrub| scrub.has_saved(*carried_out)) {
+        if self
+            .node
+            .scrubs
+            .iter()
+            .any(|scrub| scrub.has_saved(*carried_out))
+        {
             *saved = *carried_out;
         }
-        (request.scrub_order, request.inventory_due) = (*saved, inventory_due);
+        request.scrub_order = *saved;
+        request.inventory_due = inventory_due;
         let has_page = request.inventory.is_some();
         if !has_page && self.page.is_some() {
-            (self.page, self.page_wanted) = (None, None);
+            self.page = None;
+            self.page_wanted = None;
         }
         // Limited to one interval: a later heartbeat says more than a retry of this one.
         let answer = self
@@ -321,7 +372,9 @@ impl Heartbeat {
             .await;
         if answer.is_err() {
             // Confirmations need not be restored: metadata asks for them again.
-            unreachable.into_iter().for_each(|peer| self.node.changes.keep_unreachable(peer));
+            unreachable
+                .into_iter()
+                .for_each(|peer| self.node.changes.keep_unreachable(peer));
             if inventory_due {
                 self.node.changes.keep_inventory_due();
             }
@@ -342,7 +395,8 @@ impl Heartbeat {
         }
         // A leader that was restarted in its term has forgotten the losses as well.
         if term > self.term || answer.leadership != self.leadership {
-            (self.term, self.leadership) = (term, answer.leadership);
+            self.term = term;
+            self.leadership = answer.leadership;
             self.repeat_losses();
         }
         false
@@ -371,7 +425,9 @@ impl Heartbeat {
     /// Whether the metadata was restored or rescued. The node must then register again and learn its number, before it
     /// follows any order.
     fn is_new_epoch(&self, answer: &HeartbeatResponse) -> bool {
-        self.stamps.membership().is_some_and(|member| member.epoch < answer.epoch)
+        self.stamps
+            .membership()
+            .is_some_and(|member| member.epoch < answer.epoch)
     }
 
     /// Saves the addresses of the current metadata nodes, also for the next start.
@@ -379,13 +435,20 @@ impl Heartbeat {
         if !self.meta.learn(addresses) {
             return;
         }
-        let (node, turn, addresses) = (self.node.clone(), self.remembering.clone(), addresses.to_vec());
+        let node = self.node.clone();
+        let turn = self.remembering.clone();
+        let addresses = addresses.to_vec();
         // In the background, because heartbeats must not wait for a disk that hangs.
         self.node.spawn_until_stop(async move {
             let _turn = turn.lock().await;
             for disk in node.disks.iter() {
-                let (disk, addresses) = (disk.clone(), addresses.clone());
-                let error = match node.pool.run(move || disk.remember_metadata(&addresses)).await {
+                let disk = disk.clone();
+                let addresses = addresses.clone();
+                let error = match node
+                    .pool
+                    .run(move || disk.remember_metadata(&addresses))
+                    .await
+                {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => error.to_string(),
                     Err(error) => error.to_string(),
@@ -399,16 +462,28 @@ impl Heartbeat {
     fn obey(&mut self, answer: HeartbeatResponse) {
         self.learn(&answer.meta_addresses);
         self.node.changes.acknowledged(answer.acked_seq);
-        self.deletes.submit(answer.delete.iter().filter_map(|id| convert::chunk_id(id).ok()), self.term);
+        self.deletes.submit(
+            answer
+                .delete
+                .iter()
+                .filter_map(|id| convert::chunk_id(id).ok()),
+            self.term,
+        );
         self.repairs.submit(&answer.repair, answer.repair_streams);
-        self.node.checks.submit(answer.confirm.iter().filter_map(|id| convert::chunk_id(id).ok()));
+        self.node.checks.submit(
+            answer
+                .confirm
+                .iter()
+                .filter_map(|id| convert::chunk_id(id).ok()),
+        );
         if let Some(order) = answer.scrub {
             self.order_scrub(order);
         }
         match answer.inventory {
             Some(request) => self.want_page(&request),
             None => {
-                (self.page, self.page_wanted) = (None, None);
+                self.page = None;
+                self.page_wanted = None;
                 self.node.changes.unwatch();
             }
         }
@@ -422,7 +497,9 @@ impl Heartbeat {
                 self.node.scrubs.iter().for_each(|scrub| scrub.order(order));
                 self.scrub_order.0 = order.number;
             }
-            Err(error) => tracing::warn!(%error, "metadata sent an order that this node does not know"),
+            Err(error) => {
+                tracing::warn!(%error, "metadata sent an order that this node does not know")
+            }
         }
     }
 
@@ -436,17 +513,26 @@ impl Heartbeat {
                 return;
             }
         };
-        let (run, limit) = (request.run, request.limit.clamp(1, PAGE_MAX) as usize);
+        let run = request.run;
+        let limit = request.limit.clamp(1, PAGE_MAX) as usize;
         if self.page_wanted == Some((run, after)) {
             return;
         }
-        (self.page, self.page_wanted) = (None, Some((run, after)));
+        self.page = None;
+        self.page_wanted = Some((run, after));
         self.node.changes.watch();
         let names_only = request.names_only;
-        let (node, pages) = (self.node.clone(), self.pages.0.clone());
+        let node = self.node.clone();
+        let pages = self.pages.0.clone();
         self.node.spawn_until_stop(async move {
             let disks = node.disks.clone();
-            let list = move || if names_only { disks.names(after, limit) } else { disks.list(after, limit) };
+            let list = move || {
+                if names_only {
+                    disks.names(after, limit)
+                } else {
+                    disks.list(after, limit)
+                }
+            };
             let page = node.on_disk(move |_| list()).await;
             // The receiver takes one page at a time, and lives as long as the node.
             let _ = pages.send(Inventory { run, after, page }).await;
@@ -476,15 +562,18 @@ impl Heartbeat {
         // A disk that hangs must not silence the node. Metadata then gets the previous figures. A question that was not
         // answered in time keeps its place in the queue of the disks, or a busy node would never get an answer.
         let mut asking = self.asking.take().unwrap_or_else(|| {
-            let (node, scrubs) = (self.node.clone(), self.node.scrubs.clone());
-            tokio::spawn(
-                async move { node.on_disk(move |engine| Ok((engine.usage()?, message::disks(&scrubs)))).await },
-            )
+            let node = self.node.clone();
+            let scrubs = self.node.scrubs.clone();
+            tokio::spawn(async move {
+                node.on_disk(move |engine| Ok((engine.usage()?, message::disks(&scrubs))))
+                    .await
+            })
         });
         match timeout(USAGE_WAIT, &mut asking).await {
             Ok(Ok(Ok((usage, disks)))) => {
                 self.node.note_disks(&disks);
-                (self.usage, self.disks) = (usage, disks);
+                self.usage = usage;
+                self.disks = disks;
             }
             Ok(Ok(Err(error))) => tracing::warn!(%error, "free space is unknown"),
             Ok(Err(error)) => tracing::warn!(%error, "free space is unknown"),

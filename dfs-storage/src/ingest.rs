@@ -137,8 +137,19 @@ pub struct Feed<'a> {
 impl<'a> Feed<'a> {
     /// A feed of exactly `length` bytes from `reader`. Each part is waited for as in [`arrival`].
     #[must_use]
-    pub fn new(reader: &'a mut Reader<PutChunkHeader>, traffic: &'a Traffic, length: u32, stall: Duration) -> Self {
-        Self { reader, traffic, stall, left: length as usize, gatherer: Gatherer::default() }
+    pub fn new(
+        reader: &'a mut Reader<PutChunkHeader>,
+        traffic: &'a Traffic,
+        length: u32,
+        stall: Duration,
+    ) -> Self {
+        Self {
+            reader,
+            traffic,
+            stall,
+            left: length as usize,
+            gatherer: Gatherer::default(),
+        }
     }
 
     /// The next batch; `None` if the stream ended after exactly the announced bytes.
@@ -151,7 +162,10 @@ impl<'a> Feed<'a> {
             match item {
                 Some(Item::Data(piece)) => {
                     let Some(left) = self.left.checked_sub(piece.len()) else {
-                        return Err(RpcError::new(ErrorCode::InvalidArgument, "more bytes than announced"));
+                        return Err(RpcError::new(
+                            ErrorCode::InvalidArgument,
+                            "more bytes than announced",
+                        ));
                     };
                     self.left = left;
                     self.gatherer.push(piece);
@@ -159,7 +173,9 @@ impl<'a> Feed<'a> {
                         return Ok(Some(self.gatherer.take()));
                     }
                 }
-                Some(Item::Header(_)) => return Err(RpcError::new(ErrorCode::InvalidArgument, "a second header")),
+                Some(Item::Header(_)) => {
+                    return Err(RpcError::new(ErrorCode::InvalidArgument, "a second header"));
+                }
                 None if self.left == 0 => return Ok(None),
                 None => {
                     let message = format!("{} bytes are missing", self.left);
@@ -183,7 +199,12 @@ impl<'a> Thrift<'a> {
     /// For a chunk that begins now, with its `grant` from `budget`.
     #[must_use]
     pub fn new(budget: &'a Budget, grant: Lent) -> Self {
-        Self { budget, grant, since: Instant::now(), saving: false }
+        Self {
+            budget,
+            grant,
+            since: Instant::now(),
+            saving: false,
+        }
     }
 
     /// The next batch of `feed`. The previous ones were put into `queues`.
@@ -287,8 +308,15 @@ pub async fn write_local(
 ) -> Result<Finished, RpcError> {
     // Work on a disk that hangs keeps everything it was given. The mutex allows taking the memory back.
     let memory = Arc::new(Mutex::new(Some(memory)));
-    let held = Held { id: facts.id, file_id: facts.file_id, length: facts.length };
-    let mut incoming = Incoming { queue, left: facts.length as usize };
+    let held = Held {
+        id: facts.id,
+        file_id: facts.file_id,
+        length: facts.length,
+    };
+    let mut incoming = Incoming {
+        queue,
+        left: facts.length as usize,
+    };
     let mut writing = Writing::New(facts);
     let finished = loop {
         let batch = match incoming.next().await {
@@ -299,8 +327,10 @@ pub async fn write_local(
                 return Err(error);
             }
         };
-        let (is_last, lent) = (incoming.left == 0, memory.clone());
-        let (disks, disk) = (node.disks.clone(), mark.disk().clone());
+        let is_last = incoming.left == 0;
+        let lent = memory.clone();
+        let disks = node.disks.clone();
+        let disk = mark.disk().clone();
         let step = node.on_disk(move |_| {
             let mut writer = match writing {
                 Writing::New(facts) => disks.begin_on(&disk, facts)?,
@@ -323,7 +353,9 @@ pub async fn write_local(
     if finished == Finished::New {
         mark.made();
     }
-    node.counters.bytes_written.fetch_add(held.length.into(), Ordering::Relaxed);
+    node.counters
+        .bytes_written
+        .fetch_add(held.length.into(), Ordering::Relaxed);
     node.changes.added(held);
     Ok(finished)
 }
@@ -338,7 +370,10 @@ mod tests {
         let (mut sender, body) = stream::body(2 * pieces.len() + 2);
         tokio::spawn(async move {
             for piece in pieces {
-                sender.send::<PutChunkHeader>(None, piece.into()).await.expect("open");
+                sender
+                    .send::<PutChunkHeader>(None, piece.into())
+                    .await
+                    .expect("open");
             }
             sender.end();
         });
@@ -358,22 +393,36 @@ mod tests {
 
     #[tokio::test]
     async fn tiny_pieces_are_gathered_and_large_ones_kept() {
-        let pieces: Vec<Vec<u8>> = (0..1000).map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }]).collect();
+        let pieces: Vec<Vec<u8>> = (0..1000)
+            .map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }])
+            .collect();
         let all: Vec<u8> = pieces.concat();
         let batches = fed(pieces, all.len() as u32).await.expect("whole");
-        assert!(batches.iter().map(Vec::len).sum::<usize>() <= 4, "{batches:?}");
+        assert!(
+            batches.iter().map(Vec::len).sum::<usize>() <= 4,
+            "{batches:?}"
+        );
         assert!(batches.len() <= queue_length(all.len() as u32));
         assert_eq!(batches.concat().concat(), all);
     }
 
     #[tokio::test]
     async fn wrong_lengths_and_silence_are_refused() {
-        assert_eq!(fed(vec![vec![1; 10]], 9).await.expect_err("long").code, ErrorCode::InvalidArgument);
-        assert_eq!(fed(vec![vec![1; 10]], 11).await.expect_err("short").code, ErrorCode::InvalidArgument);
+        assert_eq!(
+            fed(vec![vec![1; 10]], 9).await.expect_err("long").code,
+            ErrorCode::InvalidArgument
+        );
+        assert_eq!(
+            fed(vec![vec![1; 10]], 11).await.expect_err("short").code,
+            ErrorCode::InvalidArgument
+        );
         let (_sender, body) = stream::body(1);
         let mut reader = Reader::new(body);
         let traffic = Traffic::default();
-        let error = Feed::new(&mut reader, &traffic, 1, Duration::from_millis(10)).next().await.expect_err("silent");
+        let error = Feed::new(&mut reader, &traffic, 1, Duration::from_millis(10))
+            .next()
+            .await
+            .expect_err("silent");
         assert_eq!(error.code, ErrorCode::TimedOut);
     }
 }

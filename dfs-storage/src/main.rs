@@ -54,9 +54,11 @@ fn run(config: &Config, armed: Option<crash::Armed>) -> anyhow::Result<()> {
 /// each one, and the page faults cost about a tenth of all CPU time. There are few arenas, because memory that was
 /// freed in one cannot be used by another.
 fn keep_large_buffers() {
-    for (option, value) in
-        [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 64 << 20), (libc::M_ARENA_MAX, 4)]
-    {
+    for (option, value) in [
+        (libc::M_MMAP_THRESHOLD, 32 << 20),
+        (libc::M_TRIM_THRESHOLD, 64 << 20),
+        (libc::M_ARENA_MAX, 4),
+    ] {
         // SAFETY: mallopt only sets parameters of the allocator, and no other thread runs yet.
         if unsafe { libc::mallopt(option, value) } == 0 {
             tracing::debug!(option, value, "the allocator refuses an option");
@@ -65,10 +67,14 @@ fn keep_large_buffers() {
 }
 
 fn start_log(config: &Config) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(&config.log).with_context(|| format!("--log {:?} is invalid", config.log))?;
+    let filter = EnvFilter::try_new(&config.log)
+        .with_context(|| format!("--log {:?} is invalid", config.log))?;
     // If the log cannot be written (its disk is full), the library reports that with eprintln, which panics. The
     // process would end with its log.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .log_internal_errors(false);
     match config.log_format {
         LogFormat::Text => log.with_ansi(false).init(),
         LogFormat::Json => log.json().init(),

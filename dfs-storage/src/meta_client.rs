@@ -56,24 +56,49 @@ impl MetaClient {
     ///
     /// # Errors
     /// An address is malformed or there is none.
-    pub fn new(seeds: Vec<String>, attempt_timeout: Duration, backoff: Policy) -> Result<Self, RpcError> {
+    pub fn new(
+        seeds: Vec<String>,
+        attempt_timeout: Duration,
+        backoff: Policy,
+    ) -> Result<Self, RpcError> {
         for address in &seeds {
             transport::check_address(address).map_err(|e| invalid(e.to_string()))?;
         }
-        let current = seeds.first().cloned().ok_or_else(|| invalid("no metadata address is given".into()))?;
-        let state = Mutex::new(State { current, next_seed: 1, known: seeds.clone() });
-        Ok(Self { seeds, attempt_timeout, backoff, channels: Channels::new(CHANNELS_MAX, CONNECT_TIMEOUT), state })
+        let current = seeds
+            .first()
+            .cloned()
+            .ok_or_else(|| invalid("no metadata address is given".into()))?;
+        let state = Mutex::new(State {
+            current,
+            next_seed: 1,
+            known: seeds.clone(),
+        });
+        Ok(Self {
+            seeds,
+            attempt_timeout,
+            backoff,
+            channels: Channels::new(CHANNELS_MAX, CONNECT_TIMEOUT),
+            state,
+        })
     }
 
     /// Learns the `addresses` of the current voters from the cluster. Returns whether the list of known nodes has
     /// changed.
     pub fn learn(&self, addresses: &[String]) -> bool {
-        let mut all: Vec<String> =
-            addresses.iter().filter(|address| transport::check_address(address).is_ok()).cloned().collect();
+        let mut all: Vec<String> = addresses
+            .iter()
+            .filter(|address| transport::check_address(address).is_ok())
+            .cloned()
+            .collect();
         if all.is_empty() {
             return false;
         }
-        let rest: Vec<_> = self.seeds.iter().filter(|seed| !all.contains(seed)).cloned().collect();
+        let rest: Vec<_> = self
+            .seeds
+            .iter()
+            .filter(|seed| !all.contains(seed))
+            .cloned()
+            .collect();
         all.extend(rest);
         let mut state = self.state();
         let is_new = state.known != all;
@@ -107,8 +132,11 @@ impl MetaClient {
         loop {
             let address = self.state().current.clone();
             let channel = self.channels.get(&address)?;
-            let client = MetadataServiceClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-            let limit = self.attempt_timeout.min(end.saturating_duration_since(Instant::now()));
+            let client =
+                MetadataServiceClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let limit = self
+                .attempt_timeout
+                .min(end.saturating_duration_since(Instant::now()));
             let error = match within(limit, operation(client)).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
@@ -126,7 +154,11 @@ impl MetaClient {
             };
             tried.retain(|(known, _)| *known != address);
             tried.push((address, error));
-            let delay = if at_once { Duration::ZERO } else { backoff.next_delay(&mut rand::rng()) };
+            let delay = if at_once {
+                Duration::ZERO
+            } else {
+                backoff.next_delay(&mut rand::rng())
+            };
             if Instant::now() + delay >= end {
                 return Err(summary(tried));
             }
@@ -170,9 +202,17 @@ fn invalid(message: String) -> RpcError {
 
 /// The last error, with a list of everything that was tried.
 fn summary(mut tried: Vec<(String, RpcError)>) -> RpcError {
-    let list: Vec<_> = tried.iter().map(|(address, error)| format!("{address}: {}", error.message)).collect();
-    let code = tried.pop().map_or(ErrorCode::Unavailable, |(_, error)| error.code);
-    RpcError::new(code, format!("no metadata leader answered ({})", list.join("; ")))
+    let list: Vec<_> = tried
+        .iter()
+        .map(|(address, error)| format!("{address}: {}", error.message))
+        .collect();
+    let code = tried
+        .pop()
+        .map_or(ErrorCode::Unavailable, |(_, error)| error.code);
+    RpcError::new(
+        code,
+        format!("no metadata leader answered ({})", list.join("; ")),
+    )
 }
 
 #[cfg(test)]

@@ -143,7 +143,9 @@ impl Node {
         limits: Limits,
         outbox: Outbox,
     ) -> Self {
-        let disks = Arc::new(Disks::new(scrubs.iter().map(|scrub| scrub.disk().clone()).collect()));
+        let disks = Arc::new(Disks::new(
+            scrubs.iter().map(|scrub| scrub.disk().clone()).collect(),
+        ));
         Self {
             name,
             membership: OnceLock::new(),
@@ -170,7 +172,8 @@ impl Node {
     /// Runs `task` in the background until the node stops.
     pub fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
+        self.tasks
+            .spawn(async move { stop.run_until_cancelled(task).await });
     }
 
     /// The state of the disks in the last heartbeat, and when metadata has last answered one.
@@ -195,7 +198,10 @@ impl Node {
     /// [`ErrorCode::Unavailable`] before the first registration.
     pub fn member(&self) -> Result<Membership, RpcError> {
         self.membership.get().copied().ok_or_else(|| {
-            RpcError::new(ErrorCode::Unavailable, format!("{} is not registered with metadata yet", self.name))
+            RpcError::new(
+                ErrorCode::Unavailable,
+                format!("{} is not registered with metadata yet", self.name),
+            )
         })
     }
 
@@ -208,7 +214,10 @@ impl Node {
         work: impl FnOnce(&dyn ChunkEngine) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, RpcError> {
         let disks = self.disks.clone();
-        self.pool.run(move || work(&*disks)).await?.map_err(|error| self.wire_error(error))
+        self.pool
+            .run(move || work(&*disks))
+            .await?
+            .map_err(|error| self.wire_error(error))
     }
 
     /// Converts an engine error to an RPC error. Errors of the disk are logged here, because they concern this node.
@@ -229,12 +238,23 @@ impl Node {
     /// # Errors
     /// The disk failed.
     pub fn find(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
-        let Some(disk) = self.disks.holder(id)? else { return Ok(None) };
-        let scrub = self.scrubs.iter().find(|scrub| scrub.disk().id() == disk.id());
+        let Some(disk) = self.disks.holder(id)? else {
+            return Ok(None);
+        };
+        let scrub = self
+            .scrubs
+            .iter()
+            .find(|scrub| scrub.disk().id() == disk.id());
         let verified_ns = scrub.map_or(0, |scrub| scrub.verified_ns(id));
         // A pass that began before the chunk was stored has not seen it.
         let stored_ns = disk.with(|engine| engine.stored_ns(id))?;
-        Ok(stored_ns.map(|stored_ns| if verified_ns > stored_ns { verified_ns } else { 0 }))
+        Ok(stored_ns.map(|stored_ns| {
+            if verified_ns > stored_ns {
+                verified_ns
+            } else {
+                0
+            }
+        }))
     }
 
     /// Handles a failed read of a copy on this node: a missing one is reported to metadata, and one that may be bad is
@@ -255,10 +275,19 @@ impl Node {
         crash::point(Point::CopySetAside);
         let path = disk.path().display().to_string();
         tracing::warn!(chunk = %id, disk = path, reason, "a corrupt copy was set aside; it is reported for repair");
-        if let Some(scrub) = self.scrubs.iter().find(|scrub| scrub.disk().id() == disk.id()) {
+        if let Some(scrub) = self
+            .scrubs
+            .iter()
+            .find(|scrub| scrub.disk().id() == disk.id())
+        {
             scrub.note_bad();
         }
-        self.changes.set_aside(BadCopy { id, disk: disk.id(), path, reason });
+        self.changes.set_aside(BadCopy {
+            id,
+            disk: disk.id(),
+            path,
+            reason,
+        });
         if self.disks.iter().nth(1).is_some() {
             // Another disk may have a copy too. It no longer counts once metadata hears of this one, so verify and
             // report it.
@@ -280,12 +309,32 @@ impl Node {
     /// A node with one disk in `dir`.
     pub(crate) fn with_disk(dir: &std::path::Path) -> Arc<Self> {
         let name = "storage-1";
-        let (path, opened) = crate::data_dirs::DataDirs::open(&[dir.into()], name).expect("opens").dirs.remove(0);
-        let limits = crate::disks::Limits { share: 1, ..Default::default() };
+        let (path, opened) = crate::data_dirs::DataDirs::open(&[dir.into()], name)
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let limits = crate::disks::Limits {
+            share: 1,
+            ..Default::default()
+        };
         let disk = Arc::new(Disk::open(path, opened, limits));
-        let scrub = Scrub::open(disk, crate::scrub::Settings { interval: None, tranquility: 1.0 });
-        let (pool, outbox) = (DiskPool::new(1), Outbox::new().0);
-        Arc::new(Self::new(name.into(), vec![Arc::new(scrub)], pool, 1 << 20, Limits::default(), outbox))
+        let scrub = Scrub::open(
+            disk,
+            crate::scrub::Settings {
+                interval: None,
+                tranquility: 1.0,
+            },
+        );
+        let pool = DiskPool::new(1);
+        let outbox = Outbox::new().0;
+        Arc::new(Self::new(
+            name.into(),
+            vec![Arc::new(scrub)],
+            pool,
+            1 << 20,
+            Limits::default(),
+            outbox,
+        ))
     }
 }
 
@@ -304,10 +353,14 @@ mod tests {
         let node = Node::with_disk(dir.path());
         for (errno, level) in [(libc::EMFILE, "WARN"), (libc::EROFS, "ERROR")] {
             let log = Arc::new(tempfile::tempfile().expect("tmp"));
-            let subscriber = tracing_subscriber::fmt().with_writer(log.clone()).with_ansi(false).finish();
+            let subscriber = tracing_subscriber::fmt()
+                .with_writer(log.clone())
+                .with_ansi(false)
+                .finish();
             let error = EngineError::io("open", "x.chunk", io::Error::from_raw_os_error(errno));
             tracing::subscriber::with_default(subscriber, || node.wire_error(error));
-            let (mut log, mut text) = (&*log, String::new());
+            let mut log = &*log;
+            let mut text = String::new();
             log.rewind().expect("rewinds");
             log.read_to_string(&mut text).expect("reads");
             assert!(text.contains(level), "{text}");

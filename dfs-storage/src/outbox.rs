@@ -44,17 +44,29 @@ impl Outbox {
     pub fn new() -> (Self, Queues) {
         let (receipts, receipts_rx) = mpsc::channel(QUEUE);
         let (repairs, repairs_rx) = mpsc::channel(QUEUE);
-        (Self { receipts, repairs }, Queues { receipts: receipts_rx, repairs: repairs_rx })
+        (
+            Self { receipts, repairs },
+            Queues {
+                receipts: receipts_rx,
+                repairs: repairs_rx,
+            },
+        )
     }
 
     /// Reports a copy that became durable after the upload was answered.
     pub fn receipt(&self, receipt: v1::ChunkReceipt) {
-        dropped(self.receipts.try_send(receipt).is_err(), "receipt of a late copy");
+        dropped(
+            self.receipts.try_send(receipt).is_err(),
+            "receipt of a late copy",
+        );
     }
 
     /// Reports the outcome of a repair.
     pub fn repaired(&self, outcome: v1::RepairOutcome) {
-        dropped(self.repairs.try_send(outcome).is_err(), "result of a repair");
+        dropped(
+            self.repairs.try_send(outcome).is_err(),
+            "result of a repair",
+        );
     }
 }
 
@@ -73,7 +85,11 @@ impl Queues {
     }
 }
 
-async fn send_receipts(mut queue: mpsc::Receiver<v1::ChunkReceipt>, node: Arc<Node>, meta: Arc<MetaClient>) {
+async fn send_receipts(
+    mut queue: mpsc::Receiver<v1::ChunkReceipt>,
+    node: Arc<Node>,
+    meta: Arc<MetaClient>,
+) {
     while let Some(first) = queue.recv().await {
         let mut receipts = vec![first];
         // Ends early when the batch is full. The loop above notices a closed queue.
@@ -103,13 +119,21 @@ async fn send_receipts(mut queue: mpsc::Receiver<v1::ChunkReceipt>, node: Arc<No
 }
 
 /// Sends outcomes as they come. Those that arrive during a call are sent together in the next one.
-async fn send_repairs(mut queue: mpsc::Receiver<v1::RepairOutcome>, node: Arc<Node>, meta: Arc<MetaClient>) {
+async fn send_repairs(
+    mut queue: mpsc::Receiver<v1::RepairOutcome>,
+    node: Arc<Node>,
+    meta: Arc<MetaClient>,
+) {
     let mut outcomes = Vec::new();
     while queue.recv_many(&mut outcomes, BATCH_MAX).await > 0 {
         let outcomes = std::mem::take(&mut outcomes);
         let Ok(member) = node.member() else { continue };
         let arrived_bytes = node.counters.arrived_bytes.load(Ordering::Relaxed);
-        let request = v1::ReportRepairResultRequest { node_id: member.node.0, outcomes, arrived_bytes };
+        let request = v1::ReportRepairResultRequest {
+            node_id: member.node.0,
+            outcomes,
+            arrived_bytes,
+        };
         let sent = meta
             .call(RETRY_FOR, |mut client| {
                 let request = request.clone();

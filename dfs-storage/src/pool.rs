@@ -94,7 +94,10 @@ impl DiskPool {
     #[must_use]
     pub fn new(threads: usize) -> Self {
         let threads = threads.max(1);
-        Self { permits: Arc::new(Semaphore::new(threads)), threads }
+        Self {
+            permits: Arc::new(Semaphore::new(threads)),
+            threads,
+        }
     }
 
     /// The fraction of its threads that is in use, 0 to 1.
@@ -108,11 +111,24 @@ impl DiskPool {
     /// # Errors
     /// [`ErrorCode::Internal`] if the work panicked. [`ErrorCode::Unavailable`] if the process is ending, or if the
     /// work waited for a disk that was taken out: its outcome is unknown then.
-    pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, RpcError> {
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| ending())?;
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RpcError> {
+        let permit = self
+            .permits
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(|_| ending())?;
         let abandoned = CancellationToken::new();
-        let (permit, advanced) = (Mutex::new(Some(permit)), Mutex::new(Instant::now()));
-        let place = Arc::new(PoolPlace { permit, abandoned: abandoned.clone(), advanced });
+        let permit = Mutex::new(Some(permit));
+        let advanced = Mutex::new(Instant::now());
+        let place = Arc::new(PoolPlace {
+            permit,
+            abandoned: abandoned.clone(),
+            advanced,
+        });
         let task = dfs_proto::machine::spawn_blocking(move || {
             let _at_work = AtWork::begin(place);
             work()
@@ -149,7 +165,11 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_an_error_and_frees_its_place() {
         let pool = DiskPool::new(1);
-        let error = pool.run(|| panic!("boom")).await.map(|(): ()| ()).expect_err("panicked");
+        let error = pool
+            .run(|| panic!("boom"))
+            .await
+            .map(|(): ()| ())
+            .expect_err("panicked");
         assert_eq!(error.code, ErrorCode::Internal);
         assert_eq!(pool.run(|| 7).await, Ok(7));
     }
@@ -163,19 +183,33 @@ mod tests {
             let pool = pool.clone();
             async move {
                 pool.run(move || {
-                    placed.send(PoolPlace::current().expect("in a pool")).expect("somebody waits");
+                    placed
+                        .send(PoolPlace::current().expect("in a pool"))
+                        .expect("somebody waits");
                     hanging.recv()
                 })
                 .await
             }
         });
-        let place = tokio::task::spawn_blocking(move || place.recv()).await.expect("no panic").expect("sent");
+        let place = tokio::task::spawn_blocking(move || place.recv())
+            .await
+            .expect("no panic")
+            .expect("sent");
         place.abandon();
         let error = hung.await.expect("no panic").expect_err("it was told");
         assert_eq!(error.code, ErrorCode::Unavailable);
-        assert_eq!(pool.run(|| 7).await, Ok(7), "while the other one still hangs");
+        assert_eq!(
+            pool.run(|| 7).await,
+            Ok(7),
+            "while the other one still hangs"
+        );
         free.send(()).expect("it hangs");
-        assert!(pool.run(PoolPlace::current).await.expect("no panic").is_some());
+        assert!(
+            pool.run(PoolPlace::current)
+                .await
+                .expect("no panic")
+                .is_some()
+        );
         assert_eq!(pool.permits.available_permits(), 1, "given back once");
         assert!(PoolPlace::current().is_none());
     }

@@ -11,17 +11,23 @@ pub(crate) fn find() -> Option<u32> {
     let name = fs::read_to_string("/proc/self/comm").ok()?;
     let locks = fs::read_to_string("/proc/locks").ok()?;
     locks.lines().filter_map(locker).find(|pid| {
-        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| state(&stat, name.trim_end()) == Some('Z'))
+        fs::read_to_string(format!("/proc/{pid}/stat"))
+            .is_ok_and(|stat| state(&stat, name.trim_end()) == Some('Z'))
             && fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| {
                 let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat"));
-                threads.flatten().any(|thread| stat(thread).is_ok_and(|stat| stat.contains(") D ")))
+                threads
+                    .flatten()
+                    .any(|thread| stat(thread).is_ok_and(|stat| stat.contains(") D ")))
             })
     })
 }
 
 /// Who holds the lock in a line of /proc/locks (see the manual page proc_locks), if it is one of flock(2).
 fn locker(line: &str) -> Option<u32> {
-    let mut words = line.split_whitespace().skip_while(|word| *word != "FLOCK").skip(3);
+    let mut words = line
+        .split_whitespace()
+        .skip_while(|word| *word != "FLOCK")
+        .skip(3);
     words.next()?.parse().ok()
 }
 
@@ -29,7 +35,9 @@ fn locker(line: &str) -> Option<u32> {
 /// one with this name.
 fn state(stat: &str, name: &str) -> Option<char> {
     // The name may itself contain parentheses.
-    let (found, state) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(") "))?;
+    let (found, state) = stat
+        .split_once('(')
+        .and_then(|(_, rest)| rest.rsplit_once(") "))?;
     state.chars().next().filter(|_| found == name)
 }
 
@@ -39,7 +47,10 @@ mod tests {
 
     #[test]
     fn the_state_of_processes_of_this_program_is_known() {
-        assert_eq!(state("4441 (dfs-storage) Z 4430 4430 0", "dfs-storage"), Some('Z'));
+        assert_eq!(
+            state("4441 (dfs-storage) Z 4430 4430 0", "dfs-storage"),
+            Some('Z')
+        );
         assert_eq!(state("4441 (a) Z (b) S 4430 4430 0", "a) Z (b"), Some('S'));
         assert_eq!(state("4441 (dfs-meta) Z 4430 4430 0", "dfs-storage"), None);
         assert_eq!(state("", "dfs-storage"), None);
@@ -47,8 +58,17 @@ mod tests {
 
     #[test]
     fn lines_of_locks_name_their_holders() {
-        assert_eq!(locker("1: FLOCK  ADVISORY  WRITE 31162 07:01:12 0 EOF"), Some(31162));
-        assert_eq!(locker("1: -> FLOCK  ADVISORY  WRITE 31163 07:01:12 0 EOF"), Some(31163));
-        assert_eq!(locker("2: POSIX  ADVISORY  WRITE 31162 07:00:12 0 EOF"), None);
+        assert_eq!(
+            locker("1: FLOCK  ADVISORY  WRITE 31162 07:01:12 0 EOF"),
+            Some(31162)
+        );
+        assert_eq!(
+            locker("1: -> FLOCK  ADVISORY  WRITE 31163 07:01:12 0 EOF"),
+            Some(31163)
+        );
+        assert_eq!(
+            locker("2: POSIX  ADVISORY  WRITE 31162 07:00:12 0 EOF"),
+            None
+        );
     }
 }

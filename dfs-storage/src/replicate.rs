@@ -57,7 +57,11 @@ pub struct StallRule<'a> {
 impl StallRule<'_> {
     fn patience_now(&self, progress: &Progress) -> Duration {
         match self.contended {
-            Some((budget, patience)) if budget.contended() && !progress.has_all.load(Ordering::Relaxed) => patience,
+            Some((budget, patience))
+                if budget.contended() && !progress.has_all.load(Ordering::Relaxed) =>
+            {
+                patience
+            }
             _ => self.patience,
         }
     }
@@ -75,7 +79,11 @@ struct Progress {
 
 impl Progress {
     fn new() -> Self {
-        Self { owes: AtomicBool::new(false), has_all: AtomicBool::new(false), since: Mutex::new(Instant::now()) }
+        Self {
+            owes: AtomicBool::new(false),
+            has_all: AtomicBool::new(false),
+            since: Mutex::new(Instant::now()),
+        }
     }
 
     fn turn(&self, of_receiver: bool) {
@@ -110,7 +118,8 @@ pub async fn send(
     rule: StallRule<'_>,
     arrived: impl Fn(u32),
 ) -> Result<(), RpcError> {
-    let (progress, length) = (Progress::new(), header.length);
+    let progress = Progress::new();
+    let length = header.length;
     let (sender, body) = stream::body(FRAMES);
     let exchange = async {
         let receive = async {
@@ -156,7 +165,10 @@ async fn pump(
         sent += batch_bytes(&batch) as u64;
         for piece in batch {
             progress.turn(true);
-            sender.send::<PutChunkHeader>(header.take().as_ref(), piece).await.map_err(|_| Pump::Closed)?;
+            sender
+                .send::<PutChunkHeader>(header.take().as_ref(), piece)
+                .await
+                .map_err(|_| Pump::Closed)?;
         }
         progress.turn(false);
     }
@@ -165,17 +177,27 @@ async fn pump(
     Ok(())
 }
 
-async fn receive(answers: Body, length: u32, progress: &Progress, arrived: impl Fn(u32)) -> Result<(), RpcError> {
+async fn receive(
+    answers: Body,
+    length: u32,
+    progress: &Progress,
+    arrived: impl Fn(u32),
+) -> Result<(), RpcError> {
     let mut answers = MessageReader::new(answers);
     while let Some(answer) = stream::read_message::<ReplicateChunkResponse>(&mut answers).await? {
         progress.moved();
         if answer.done {
             return Ok(());
         }
-        progress.has_all.fetch_or(answer.received >= length, Ordering::Relaxed);
+        progress
+            .has_all
+            .fetch_or(answer.received >= length, Ordering::Relaxed);
         arrived(answer.received);
     }
-    Err(RpcError::new(ErrorCode::Indeterminate, "the other node ended the copy without an outcome"))
+    Err(RpcError::new(
+        ErrorCode::Indeterminate,
+        "the other node ended the copy without an outcome",
+    ))
 }
 
 async fn watch(progress: &Progress, rule: &StallRule<'_>) -> RpcError {
@@ -191,7 +213,10 @@ async fn watch(progress: &Progress, rule: &StallRule<'_>) -> RpcError {
             return RpcError::new(ErrorCode::TimedOut, format!("no progress for {patience:?}"));
         }
         if waited >= COPY_MAX {
-            return RpcError::new(ErrorCode::TimedOut, format!("it kept this node waiting for {COPY_MAX:?} in all"));
+            return RpcError::new(
+                ErrorCode::TimedOut,
+                format!("it kept this node waiting for {COPY_MAX:?} in all"),
+            );
         }
     }
 }

@@ -60,7 +60,9 @@ impl Service<Request<Body>> for Storage {
         match request.uri().path() {
             "/dfs.v1.StorageService/PutChunk" => {
                 let traffic = traffic(&request);
-                Box::pin(async move { Ok(put::put_chunk(node, request.into_body(), traffic).await) })
+                Box::pin(
+                    async move { Ok(put::put_chunk(node, request.into_body(), traffic).await) },
+                )
             }
             "/dfs.v1.StorageService/GetChunk" => {
                 Box::pin(async move { Ok(get::get_chunk(node, request.into_body()).await) })
@@ -72,7 +74,11 @@ impl Service<Request<Body>> for Storage {
 
 /// The traffic of the connection on which `request` came.
 fn traffic(request: &Request<Body>) -> Traffic {
-    request.extensions().get().cloned().expect("every connection is counted from its beginning")
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("every connection is counted from its beginning")
 }
 
 /// `dfs.v1.ReplicationService`.

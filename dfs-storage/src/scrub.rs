@@ -34,7 +34,11 @@ use pace::Pace;
 /// A pass is saved after this many chunks: a quarter of a GiB, which is read again in seconds.
 const SAVE_CHUNKS: u64 = 64;
 /// Or after this time.
-const SAVE_AFTER: Duration = if cfg!(test) { Duration::from_millis(20) } else { Duration::from_secs(10) };
+const SAVE_AFTER: Duration = if cfg!(test) {
+    Duration::from_millis(20)
+} else {
+    Duration::from_secs(10)
+};
 
 /// When and how a node scrubs its disks.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -83,9 +87,21 @@ impl Scrub {
     #[must_use]
     pub fn open(disk: Arc<Disk>, settings: Settings) -> Self {
         let (checkpoint, is_new) = load(&disk, settings);
-        let (pace, saved) = (Pace::new(settings.tranquility), checkpoint.ordered);
-        let state = State { checkpoint, pace, unsaved: true, is_new, saved };
-        Self { disk, settings, state: Mutex::new(state), wake: Notify::new() }
+        let pace = Pace::new(settings.tranquility);
+        let saved = checkpoint.ordered;
+        let state = State {
+            checkpoint,
+            pace,
+            unsaved: true,
+            is_new,
+            saved,
+        };
+        Self {
+            disk,
+            settings,
+            state: Mutex::new(state),
+            wake: Notify::new(),
+        }
     }
 
     /// Loads the saved state from a disk that has come back, and carries out the orders given since it was saved.
@@ -96,7 +112,9 @@ impl Scrub {
             let mut state = self.state();
             // It was given all orders in the meantime, but could not save them.
             let latest = std::mem::replace(&mut state.checkpoint, checkpoint);
-            (state.is_new, state.saved, state.unsaved) = (is_new, checkpoint.ordered, true);
+            state.is_new = is_new;
+            state.saved = checkpoint.ordered;
+            state.unsaved = true;
             state.catch_up(&latest);
         }
         self.wake.notify_one();
@@ -152,7 +170,13 @@ impl Scrub {
     #[must_use]
     pub fn report(&self) -> ScrubReport {
         let state = self.state();
-        let Checkpoint { paused, next_ns, pass, last, .. } = &state.checkpoint;
+        let Checkpoint {
+            paused,
+            next_ns,
+            pass,
+            last,
+            ..
+        } = &state.checkpoint;
         let pass = pass.unwrap_or_default();
         let running = state.checkpoint.pass.is_some();
         let scrub_state = match (paused, running, self.settings.interval) {
@@ -161,7 +185,11 @@ impl Scrub {
             (false, false, Some(_)) => ScrubState::Waiting,
             (false, false, None) => ScrubState::Off,
         };
-        let rate = if scrub_state == ScrubState::Running { state.pace.rate(Instant::now()) } else { None };
+        let rate = if scrub_state == ScrubState::Running {
+            state.pace.rate(Instant::now())
+        } else {
+            None
+        };
         ScrubReport {
             state: scrub_state,
             started_ns: pass.started_ns,
@@ -173,7 +201,11 @@ impl Scrub {
             eta_ms: rate
                 .and_then(|rate| rate.eta(pass.done()))
                 .map(|eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
-            next_ns: if self.settings.interval.is_some() && !running { *next_ns } else { 0 },
+            next_ns: if self.settings.interval.is_some() && !running {
+                *next_ns
+            } else {
+                0
+            },
             last: *last,
         }
     }
@@ -183,8 +215,13 @@ impl Scrub {
     #[must_use]
     pub fn verified_ns(&self, id: ChunkId) -> i64 {
         let state = self.state();
-        let now = state.checkpoint.pass.filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
-        now.map(|pass| pass.started_ns).or(state.checkpoint.last.map(|pass| pass.started_ns)).unwrap_or(0)
+        let now = state
+            .checkpoint
+            .pass
+            .filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
+        now.map(|pass| pass.started_ns)
+            .or(state.checkpoint.last.map(|pass| pass.started_ns))
+            .unwrap_or(0)
     }
 
     fn next(&self, now_ns: i64) -> Next {
@@ -195,9 +232,14 @@ impl Scrub {
         if let Some(pass) = state.checkpoint.pass {
             return Next::Read(pass.cursor);
         }
-        let Some(interval) = self.settings.interval else { return Next::Rest(REST_MAX) };
+        let Some(interval) = self.settings.interval else {
+            return Next::Rest(REST_MAX);
+        };
         // The interval may have been shortened. The clock may have been wrong when the time was set, even by years.
-        let next_ns = state.checkpoint.next_ns.min(now_ns.saturating_add(nanos(interval)));
+        let next_ns = state
+            .checkpoint
+            .next_ns
+            .min(now_ns.saturating_add(nanos(interval)));
         state.checkpoint.next_ns = next_ns;
         let wait = next_ns.saturating_sub(now_ns);
         if wait > 0 {
@@ -209,14 +251,20 @@ impl Scrub {
 
     /// When the pass should be done; `None` if there is no deadline.
     fn deadline_ns(&self, pass: Pass) -> Option<i64> {
-        self.settings.interval.map(|interval| pass.started_ns.saturating_add(nanos(interval)))
+        self.settings
+            .interval
+            .map(|interval| pass.started_ns.saturating_add(nanos(interval)))
     }
 
     /// Starts the scrub as a task of the node.
     pub fn start(self: &Arc<Self>, node: &Arc<Node>) {
-        let (scrub, node) = (self.clone(), node.clone());
+        let scrub = self.clone();
+        let node = node.clone();
         node.tasks.clone().spawn(async move {
-            node.stop.clone().run_until_cancelled(run::run(&scrub, &node)).await;
+            node.stop
+                .clone()
+                .run_until_cancelled(run::run(&scrub, &node))
+                .await;
             // Chunks verified since the last save need not be read again.
             if let Err(error) = run::save(&scrub, &node).await {
                 run::warn_unsaved(&scrub, &error);
@@ -227,7 +275,10 @@ impl Scrub {
 
 /// Lets the disks of a node carry out the orders that they have missed, because they or the others were away.
 pub(crate) fn catch_up(scrubs: &[Arc<Scrub>]) {
-    let latest = scrubs.iter().map(|scrub| scrub.state().checkpoint).max_by_key(|known| known.ordered);
+    let latest = scrubs
+        .iter()
+        .map(|scrub| scrub.state().checkpoint)
+        .max_by_key(|known| known.ordered);
     let latest = latest.unwrap_or_default();
     for scrub in scrubs {
         scrub.state().catch_up(&latest);
@@ -239,7 +290,11 @@ pub(crate) fn catch_up(scrubs: &[Arc<Scrub>]) {
 fn load(disk: &Disk, settings: Settings) -> (Checkpoint, bool) {
     let now_ns = unix_now_ns();
     // A disk that cannot be used may hang, so it is not read before it comes back.
-    let saved = if disk.failure().is_none() { Checkpoint::load(disk.path()) } else { None };
+    let saved = if disk.failure().is_none() {
+        Checkpoint::load(disk.path())
+    } else {
+        None
+    };
     if let Some(saved) = saved {
         return (saved, false);
     }
@@ -248,7 +303,13 @@ fn load(disk: &Disk, settings: Settings) -> (Checkpoint, bool) {
     let half = settings.interval.unwrap_or_default() / 2;
     let spread = f64::from(disk.id().as_bytes()[0]) / 256.0;
     let next_ns = now_ns.saturating_add(nanos(half + half.mul_f64(spread)));
-    (Checkpoint { next_ns, ..Checkpoint::default() }, true)
+    (
+        Checkpoint {
+            next_ns,
+            ..Checkpoint::default()
+        },
+        true,
+    )
 }
 
 impl State {
@@ -261,13 +322,23 @@ impl State {
         if latest.started > known && !self.is_new {
             self.begin(unix_now_ns());
         }
-        let Checkpoint { paused, ordered, started, .. } = *latest;
-        (self.checkpoint.paused, self.checkpoint.ordered, self.checkpoint.started) = (paused, ordered, started);
+        let Checkpoint {
+            paused,
+            ordered,
+            started,
+            ..
+        } = *latest;
+        self.checkpoint.paused = paused;
+        self.checkpoint.ordered = ordered;
+        self.checkpoint.started = started;
         self.unsaved = true;
     }
 
     fn begin(&mut self, now_ns: i64) {
-        self.checkpoint.pass = Some(Pass { started_ns: now_ns, ..Pass::default() });
+        self.checkpoint.pass = Some(Pass {
+            started_ns: now_ns,
+            ..Pass::default()
+        });
         self.checkpoint.paused = false;
         self.pace.forget_rate();
         self.unsaved = true;
@@ -288,14 +359,32 @@ mod tests {
     #[test]
     fn a_pass_that_was_planned_with_a_wrong_clock_begins_after_one_interval() {
         let dir = tempfile::tempdir().expect("tmp");
-        let dirs = DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens").dirs;
+        let dirs = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs;
         let (path, dir) = dirs.into_iter().next().expect("one");
-        let disk = Arc::new(Disk::open(path, dir, Limits { share: 1, ..Limits::default() }));
-        let scrub = Scrub::open(disk, Settings { interval: Some(DAY), tranquility: 1.0 });
+        let disk = Arc::new(Disk::open(
+            path,
+            dir,
+            Limits {
+                share: 1,
+                ..Limits::default()
+            },
+        ));
+        let scrub = Scrub::open(
+            disk,
+            Settings {
+                interval: Some(DAY),
+                tranquility: 1.0,
+            },
+        );
         let now_ns = unix_now_ns();
         scrub.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
         assert_eq!(scrub.next(now_ns), Next::Rest(REST_MAX));
-        assert_eq!(scrub.next(now_ns + nanos(DAY) - 1), Next::Rest(Duration::from_nanos(1)));
+        assert_eq!(
+            scrub.next(now_ns + nanos(DAY) - 1),
+            Next::Rest(Duration::from_nanos(1))
+        );
         assert_eq!(scrub.next(now_ns + nanos(DAY)), Next::Read(None));
     }
 }

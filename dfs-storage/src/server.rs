@@ -59,7 +59,9 @@ pub enum ServerError {
     #[error("no data directory can be used: {0}")]
     NoDisk(String),
     /// The listen address cannot be used.
-    #[error("cannot listen on {address}: {source}; is another process using it? choose another with --listen")]
+    #[error(
+        "cannot listen on {address}: {source}; is another process using it? choose another with --listen"
+    )]
     Listen {
         /// The address.
         address: SocketAddr,
@@ -92,8 +94,12 @@ impl ServerError {
     /// If what is in use may belong to a killed process, says so: the usual advice would be wrong. Blocks.
     fn or_remains(self) -> Self {
         let what = match &self {
-            Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => address.to_string(),
-            Self::DataDir(DataDirError::Locked { path }) => format!("data directory {}", path.display()),
+            Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
+                address.to_string()
+            }
+            Self::DataDir(DataDirError::Locked { path }) => {
+                format!("data directory {}", path.display())
+            }
             _ => return self,
         };
         remains::find().map_or(self, |pid| Self::Remains { what, pid })
@@ -117,29 +123,45 @@ impl Server {
     /// # Errors
     /// What keeps it from starting.
     pub async fn start(config: &Config) -> Result<Self, ServerError> {
-        Self::start_with(config).await.map_err(ServerError::or_remains)
+        Self::start_with(config)
+            .await
+            .map_err(ServerError::or_remains)
     }
 
     async fn start_with(config: &Config) -> Result<Self, ServerError> {
-        let backoff = Policy { initial: config.backoff_initial.0, max: config.backoff_max.0 };
-        let meta = MetaClient::new(config.meta.clone(), config.rpc_timeout.0, backoff).map_err(ServerError::Meta)?;
-        let failed = |source| ServerError::Listen { address: config.listen, source };
+        let backoff = Policy {
+            initial: config.backoff_initial.0,
+            max: config.backoff_max.0,
+        };
+        let meta = MetaClient::new(config.meta.clone(), config.rpc_timeout.0, backoff)
+            .map_err(ServerError::Meta)?;
+        let failed = |source| ServerError::Listen {
+            address: config.listen,
+            source,
+        };
         // The port is reserved first, because a second process with the same settings must not touch anything. The node
         // listens only when it can serve, so that nobody waits for it while it counts chunks.
         let reserved = transport::reserve(config.listen).map_err(failed)?;
         let (remembered, dirs) = {
             let config = config.clone();
-            let open = move || DataDirs::open(&config.data_dir, &config.name).map(|dirs| (dirs.metadata(), dirs));
-            dfs_proto::machine::spawn_blocking(open).await.expect("opening does not panic")?
+            let open = move || {
+                DataDirs::open(&config.data_dir, &config.name).map(|dirs| (dirs.metadata(), dirs))
+            };
+            dfs_proto::machine::spawn_blocking(open)
+                .await
+                .expect("opening does not panic")?
         };
-        let (uuid, membership) = (dirs.uuid, dirs.membership);
+        let uuid = dirs.uuid;
+        let membership = dirs.membership;
         meta.learn(&remembered);
         let count = {
             let config = config.clone();
             dfs_proto::machine::spawn_blocking(move || open(&config, dirs))
         };
         let known = membership.map(|_| uuid);
-        let scrubs = starting::told(&meta, known, engine::counted, count).await.expect("opening does not panic")?;
+        let scrubs = starting::told(&meta, known, engine::counted, count)
+            .await
+            .expect("opening does not panic")?;
         let listener = reserved.listen().await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let (outbox, queues) = Outbox::new();
@@ -151,7 +173,14 @@ impl Server {
         };
         let pool = DiskPool::new(config.blocking_threads.into());
         let memory = usize::try_from(config.memory.0).expect("64-bit machines only");
-        let node = Arc::new(Node::new(config.name.clone(), scrubs, pool, memory, limits, outbox));
+        let node = Arc::new(Node::new(
+            config.name.clone(),
+            scrubs,
+            pool,
+            memory,
+            limits,
+            outbox,
+        ));
         let stamps = Stamps::new(uuid, membership, node.disks.clone());
         if let Some(membership) = membership {
             let _ = node.membership.set(membership);
@@ -160,11 +189,18 @@ impl Server {
         let calls = Calls::new(&mut registry);
         crate::metrics::register(&mut registry, &node);
         if let Some(address) = config.metrics {
-            tokio::spawn(metrics::serve(address, registry, node.stop.clone().cancelled_owned()));
+            tokio::spawn(metrics::serve(
+                address,
+                registry,
+                node.stop.clone().cancelled_owned(),
+            ));
         }
         let meta = Arc::new(meta);
         queues.run(&node, &meta);
-        let presentation = Presentation { address: advertised(config, address), rack: config.rack.clone() };
+        let presentation = Presentation {
+            address: advertised(config, address),
+            rack: config.rack.clone(),
+        };
         let deletes = Deletes::start(&node);
         let repairs = Repairs::new(node.clone(), config.repair_streams.into());
         node.checks.start(&node);
@@ -172,11 +208,27 @@ impl Server {
             scrub.start(&node);
         }
         disks::start(&node, uuid);
-        let limits = quarantine::Limits { keep: config.quarantine_keep.0, bytes: config.quarantine_size.0 };
+        let limits = quarantine::Limits {
+            keep: config.quarantine_keep.0,
+            bytes: config.quarantine_size.0,
+        };
         quarantine::start(&node, &meta, limits);
-        let heartbeat = Heartbeat::new(node.clone(), meta.clone(), stamps, presentation, deletes, repairs);
+        let heartbeat = Heartbeat::new(
+            node.clone(),
+            meta.clone(),
+            stamps,
+            presentation,
+            deletes,
+            repairs,
+        );
         tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node serves");
-        Ok(Self { serving: serve(&node, listener, calls), heartbeat: beat(&node, heartbeat), node, meta, address })
+        Ok(Self {
+            serving: serve(&node, listener, calls),
+            heartbeat: beat(&node, heartbeat),
+            node,
+            meta,
+            address,
+        })
     }
 
     /// The address on which it listens.
@@ -229,7 +281,10 @@ impl Server {
             let _ = timeout(Duration::from_millis(200), self.heartbeat).await;
         }
         // The next process may use the directories from now on.
-        self.node.disks.iter().for_each(|disk| disk.take_out("the node has stopped"));
+        self.node
+            .disks
+            .iter()
+            .for_each(|disk| disk.take_out("the node has stopped"));
         release(self.node.disks.iter().map(|disk| disk.path().to_owned())).await;
     }
 }
@@ -244,7 +299,8 @@ pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
             }
         })
     };
-    let (unlocking, end) = (dirs.into_iter().map(unlock).collect::<Vec<_>>(), Instant::now() + RELEASE);
+    let unlocking = dirs.into_iter().map(unlock).collect::<Vec<_>>();
+    let end = Instant::now() + RELEASE;
     for task in unlocking {
         if timeout_at(end, task).await.is_err() {
             tracing::warn!("a data directory stays locked, because its file system hangs");
@@ -257,9 +313,19 @@ impl Server {
     /// metadata notices the silence later.
     async fn say_goodbye(&self) {
         let incarnation = self.node.incarnation.load(Ordering::Relaxed);
-        let Some(member) = self.node.membership.get().filter(|_| incarnation != 0) else { return };
-        let request = DeregisterNodeRequest { node_id: member.node.0, incarnation };
-        let told = self.meta.call(GOODBYE, |mut client| async move { client.deregister_node(request).await }).await;
+        let Some(member) = self.node.membership.get().filter(|_| incarnation != 0) else {
+            return;
+        };
+        let request = DeregisterNodeRequest {
+            node_id: member.node.0,
+            incarnation,
+        };
+        let told = self
+            .meta
+            .call(GOODBYE, |mut client| async move {
+                client.deregister_node(request).await
+            })
+            .await;
         if let Err(error) = told {
             tracing::debug!(%error, "metadata was not told that this node stops");
         }
@@ -276,11 +342,21 @@ fn open(config: &Config, dirs: DataDirs) -> Result<Vec<Arc<Scrub>>, ServerError>
     let limits = limits(config, &dirs);
     let (paths, dirs): (Vec<_>, Vec<_>) = dirs.dirs.into_iter().unzip();
     let places: Vec<(PathBuf, DiskLimits)> = paths.into_iter().zip(limits).collect();
-    let open = move |(path, limits), dir| Arc::new(Scrub::open(Arc::new(Disk::open(path, dir, limits)), settings));
+    let open = move |(path, limits), dir| {
+        Arc::new(Scrub::open(
+            Arc::new(Disk::open(path, dir, limits)),
+            settings,
+        ))
+    };
     let works = |scrub: &Arc<Scrub>| scrub.disk().failure().is_none();
     // In parallel, because counting the chunks of a full disk takes minutes, those of an empty one no time.
     let disks = places.iter().cloned().zip(dirs).collect();
-    let opened = beside::each(disks, move |(place, dir)| open(place, dir), works, engine::counted);
+    let opened = beside::each(
+        disks,
+        move |(place, dir)| open(place, dir),
+        works,
+        engine::counted,
+    );
     let or_hung = |(scrub, place): (Option<_>, (PathBuf, _))| {
         let error = hung(&place.0);
         scrub.unwrap_or_else(|| open(place, Err(error)))
@@ -298,12 +374,20 @@ fn open(config: &Config, dirs: DataDirs) -> Result<Vec<Arc<Scrub>>, ServerError>
 /// The space that each disk may use. Data directories on the same file system share what is free.
 fn limits(config: &Config, dirs: &DataDirs) -> Vec<DiskLimits> {
     // A directory that cannot be used is not queried, because its disk may hang.
-    let usable = dirs.dirs.iter().map(|(path, dir)| dir.is_ok().then_some(path));
-    let devices: Vec<Option<u64>> = usable.map(|path| Some(std::fs::metadata(path?).ok()?.dev())).collect();
+    let usable = dirs
+        .dirs
+        .iter()
+        .map(|(path, dir)| dir.is_ok().then_some(path));
+    let devices: Vec<Option<u64>> = usable
+        .map(|path| Some(std::fs::metadata(path?).ok()?.dev()))
+        .collect();
     let limits = |device: &Option<u64>| DiskLimits {
         capacity: config.capacity.map(|size| size.0),
         reserve: config.reserve.map(|size| size.0),
-        share: devices.iter().filter(|other| other.is_some() && *other == device).count() as u64,
+        share: devices
+            .iter()
+            .filter(|other| other.is_some() && *other == device)
+            .count() as u64,
     };
     devices.iter().map(limits).collect()
 }
@@ -316,13 +400,19 @@ fn advertised(config: &Config, address: SocketAddr) -> String {
     }
 }
 
-fn serve(node: &Arc<Node>, listener: Listener, calls: Calls) -> JoinHandle<Result<(), tonic::transport::Error>> {
+fn serve(
+    node: &Arc<Node>,
+    listener: Listener,
+    calls: Calls,
+) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let stop = node.stop.clone();
     let server = transport::server()
         .layer(calls)
         .add_service(rpc::Storage::new(node.clone()))
         .add_service(rpc::Replication::new(node.clone()));
-    tokio::spawn(server.serve_with_incoming_shutdown(transport::incoming(listener), stop.cancelled_owned()))
+    tokio::spawn(
+        server.serve_with_incoming_shutdown(transport::incoming(listener), stop.cancelled_owned()),
+    )
 }
 
 fn beat(node: &Arc<Node>, heartbeat: Heartbeat) -> JoinHandle<Option<Fatal>> {

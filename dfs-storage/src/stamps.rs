@@ -26,7 +26,11 @@ impl Stamps {
     /// The identity that was found in the directories of `disks`.
     #[must_use]
     pub fn new(uuid: Uuid, membership: Option<Membership>, disks: Arc<Disks>) -> Self {
-        Self { uuid, membership, disks }
+        Self {
+            uuid,
+            membership,
+            disks,
+        }
     }
 
     /// The permanent identity of the node.
@@ -46,15 +50,27 @@ impl Stamps {
     ///
     /// # Errors
     /// It contradicts a stamp, or no stamp can be written.
-    pub async fn join(&mut self, membership: Membership, pool: &DiskPool) -> Result<(), DataDirError> {
-        let (mut failure, mut stamped) = (None, false);
+    pub async fn join(
+        &mut self,
+        membership: Membership,
+        pool: &DiskPool,
+    ) -> Result<(), DataDirError> {
+        let mut failure = None;
+        let mut stamped = false;
         for disk in self.disks.iter() {
             let joining = disk.clone();
-            let joined = pool.run(move || joining.join(membership)).await.unwrap_or_else(|error| {
-                // The disk hangs, and was taken out meanwhile.
-                let source = io::Error::other(error);
-                Err(DataDirError::Io { action: "stamp", path: disk.path().into(), source })
-            });
+            let joined = pool
+                .run(move || joining.join(membership))
+                .await
+                .unwrap_or_else(|error| {
+                    // The disk hangs, and was taken out meanwhile.
+                    let source = io::Error::other(error);
+                    Err(DataDirError::Io {
+                        action: "stamp",
+                        path: disk.path().into(),
+                        source,
+                    })
+                });
             match joined {
                 Ok(()) => {
                     stamped |= disk.failure().is_none();

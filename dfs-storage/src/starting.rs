@@ -25,14 +25,18 @@ pub async fn told<T>(
     progress: impl Fn() -> u64,
     counting: impl Future<Output = T>,
 ) -> T {
-    let Some(uuid) = known else { return counting.await };
+    let Some(uuid) = known else {
+        return counting.await;
+    };
     let telling = async {
         let mut before = None;
         loop {
             let now = Some(progress());
             if now != before {
                 before = now;
-                let request = NodeStartingRequest { uuid: Bytes::copy_from_slice(uuid.as_bytes()) };
+                let request = NodeStartingRequest {
+                    uuid: Bytes::copy_from_slice(uuid.as_bytes()),
+                };
                 let tell = |mut client: crate::meta_client::Client| {
                     let request = request.clone();
                     async move { client.node_starting(request).await }

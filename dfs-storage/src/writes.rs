@@ -57,7 +57,11 @@ impl WriteMark {
             return Err(RpcError::new(ErrorCode::Unavailable, message));
         }
         entry.marks += 1;
-        Ok(Self { node: node.clone(), id, disk: entry.disk.clone() })
+        Ok(Self {
+            node: node.clone(),
+            id,
+            disk: entry.disk.clone(),
+        })
     }
 
     /// The disk for the chunk.
@@ -66,7 +70,13 @@ impl WriteMark {
     }
 
     fn set(&self, change: impl FnOnce(&mut Entry)) {
-        change(self.node.writes.entries().get_mut(&self.id).expect("an entry lives as long as its marks"));
+        change(
+            self.node
+                .writes
+                .entries()
+                .get_mut(&self.id)
+                .expect("an entry lives as long as its marks"),
+        );
     }
 
     /// Notes that this write has created the copy: the chunk was not here before.
@@ -83,7 +93,9 @@ impl WriteMark {
 impl Drop for WriteMark {
     fn drop(&mut self) {
         let mut entries = self.node.writes.entries();
-        let entry = entries.get_mut(&self.id).expect("an entry lives as long as its marks");
+        let entry = entries
+            .get_mut(&self.id)
+            .expect("an entry lives as long as its marks");
         entry.marks -= 1;
         if entry.marks > 0 {
             return;
@@ -91,7 +103,8 @@ impl Drop for WriteMark {
         // Without a runtime, the process is ending. The copy then stays as garbage, which the next inventory reveals.
         if entry.made && !entry.acknowledged && Handle::try_current().is_ok() {
             entry.removing = true;
-            let (node, id) = (self.node.clone(), self.id);
+            let node = self.node.clone();
+            let id = self.id;
             self.node.tasks.spawn(async move {
                 match node.on_disk(move |engine| engine.delete(id)).await {
                     Ok(_) => node.changes.removed(id),

@@ -8,8 +8,8 @@ use dfs_common::config::LogFormat;
 
 use crate::{
     cmd::{
-        change, clone, cluster, dev, events, explain, fsck, meta, mount, namespace, node, rebalance, repair,
-        replication, scrub, transfer, trash, wait,
+        change, clone, cluster, dev, events, explain, fsck, meta, mount, namespace, node,
+        rebalance, repair, replication, scrub, transfer, trash, wait,
     },
     exit,
 };
@@ -40,16 +40,34 @@ pub struct Global {
     #[arg(short, long, global = true)]
     pub quiet: bool,
     /// What to log to standard error: a level or a filter such as `dfs_client=debug`
-    #[arg(long, env = "DFS_LOG", value_name = "FILTER", default_value = "warn", global = true)]
+    #[arg(
+        long,
+        env = "DFS_LOG",
+        value_name = "FILTER",
+        default_value = "warn",
+        global = true
+    )]
     pub log: String,
     /// Log format
-    #[arg(long, env = "DFS_LOG_FORMAT", value_enum, default_value = "text", global = true)]
+    #[arg(
+        long,
+        env = "DFS_LOG_FORMAT",
+        value_enum,
+        default_value = "text",
+        global = true
+    )]
     pub log_format: LogFormat,
     /// Where `upload` records which chunks are stored, for --resume [default: $XDG_STATE_HOME/dfs/uploads]
     #[arg(long, env = "DFS_MANIFEST_DIR", value_name = "DIR", global = true)]
     pub manifest_dir: Option<PathBuf>,
     /// Where `download` puts files without --out
-    #[arg(long, env = "DFS_OUTPUT_DIR", value_name = "DIR", default_value = ".", global = true)]
+    #[arg(
+        long,
+        env = "DFS_OUTPUT_DIR",
+        value_name = "DIR",
+        default_value = ".",
+        global = true
+    )]
     pub output_dir: PathBuf,
     /// The cluster and how to talk to it.
     #[command(flatten)]

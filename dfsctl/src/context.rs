@@ -33,14 +33,26 @@ impl Context {
     /// # Errors
     /// The threads of the runtime cannot be started.
     pub(crate) fn new(global: Global) -> Result<Self, Failure> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build();
         let runtime = runtime.map_err(|error| Failure::io("cannot start the runtime", &error))?;
-        let out = Output { json: global.json, quiet: global.quiet };
-        Ok(Self { global, out, runtime: Some(runtime) })
+        let out = Output {
+            json: global.json,
+            quiet: global.quiet,
+        };
+        Ok(Self {
+            global,
+            out,
+            runtime: Some(runtime),
+        })
     }
 
     fn runtime(&self) -> &Runtime {
-        self.runtime.as_ref().expect("it is taken only when the context is dropped")
+        self.runtime
+            .as_ref()
+            .expect("it is taken only when the context is dropped")
     }
 
     /// Runs `work` to completion.
@@ -54,13 +66,20 @@ impl Context {
     ///
     /// # Errors
     /// No address of a metadata node was given, `work` failed, or the user interrupted.
-    pub(crate) fn with_dfs<T>(&self, work: impl AsyncFnOnce(&Dfs) -> Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn with_dfs<T>(
+        &self,
+        work: impl AsyncFnOnce(&Dfs) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         if self.global.client.meta.is_empty() {
             return Err(Failure::usage("no metadata node was given").hint(
                 "give --meta HOST:PORT,... or set DFS_META_ADDRS; for a cluster made by `dfsctl dev up`: . .dfs/env",
             ));
         }
-        let options = self.global.client.options(format!("dfsctl on {}, pid {}", host_name(), std::process::id()));
+        let options = self.global.client.options(format!(
+            "dfsctl on {}, pid {}",
+            host_name(),
+            std::process::id()
+        ));
         // Boxed, so that the compiler generates the runtime's loop once per result type instead of once per verb.
         let session: Pin<Box<dyn Future<Output = Result<T, Failure>> + '_>> = Box::pin(async {
             let dfs = Dfs::connect_admin(options).await?;
@@ -87,10 +106,17 @@ impl Drop for Context {
 
 async fn interrupted() -> Failure {
     use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
+    let (Ok(mut int), Ok(mut term)) = (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    ) else {
         return std::future::pending().await;
     };
-    let mut hang_up = if ignores_hang_up() { None } else { signal(SignalKind::hangup()).ok() };
+    let mut hang_up = if ignores_hang_up() {
+        None
+    } else {
+        signal(SignalKind::hangup()).ok()
+    };
     let hung_up = async {
         match &mut hang_up {
             Some(hang_up) => hang_up.recv().await,
@@ -144,7 +170,10 @@ impl<T> On<T> for Result<T, dfs_client::Error> {
                 | ErrorCode::NotEmpty => error.code.to_string(),
                 _ => error.to_string(),
             };
-            let failure = Failure::of(error.code, format!("{action} /{}: {why}", crate::text::escape(path)));
+            let failure = Failure::of(
+                error.code,
+                format!("{action} /{}: {why}", crate::text::escape(path)),
+            );
             match wrong_root(path).filter(|_| error.code == ErrorCode::NotFound) {
                 Some(hint) => failure.hint(hint),
                 None => failure,
@@ -169,8 +198,10 @@ fn path_through_mount(path: &[u8]) -> Option<Vec<u8>> {
     let path = Path::new("/").join(OsStr::from_bytes(path));
     // If the mount table cannot be read, there is no hint.
     let mounts = mounts::mounted().unwrap_or_default();
-    let mount =
-        mounts.iter().filter(|mount| path.starts_with(&mount.path)).max_by_key(|mount| mount.path.as_os_str().len())?;
+    let mount = mounts
+        .iter()
+        .filter(|mount| path.starts_with(&mount.path))
+        .max_by_key(|mount| mount.path.as_os_str().len())?;
     let part = mount.source.split_once(":/").map_or("", |(_, part)| part);
     let inside = Path::new(part).join(path.strip_prefix(&mount.path).ok()?);
     Some(inside.as_os_str().as_bytes().to_vec())
@@ -181,8 +212,13 @@ fn host_name() -> String {
     let mut buffer = [0u8; 256];
     // SAFETY: the kernel writes at most the given length; the last byte remains 0.
     let result = unsafe { libc::gethostname(buffer.as_mut_ptr().cast(), buffer.len() - 1) };
-    let name = CStr::from_bytes_until_nul(&buffer).ok().filter(|_| result == 0);
-    name.map_or_else(|| "unknown host".into(), |name| name.to_string_lossy().into_owned())
+    let name = CStr::from_bytes_until_nul(&buffer)
+        .ok()
+        .filter(|_| result == 0);
+    name.map_or_else(
+        || "unknown host".into(),
+        |name| name.to_string_lossy().into_owned(),
+    )
 }
 
 /// User and group id for files that this process creates.
@@ -220,7 +256,10 @@ pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, Failure> {
             ErrorCode::InvalidArgument if has(b"..") => {
                 "`..` is not resolved here: give the path from the root without it".to_owned()
             }
-            ErrorCode::NameTooLong => format!("a name in it is longer than {} bytes", dfs_common::name::NAME_MAX),
+            ErrorCode::NameTooLong => format!(
+                "a name in it is longer than {} bytes",
+                dfs_common::name::NAME_MAX
+            ),
             _ => code.to_string(),
         };
         Failure::of(code, format!("path {shown}: {why}"))
@@ -235,7 +274,9 @@ pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, Failure> {
 pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let bytes = cluster_path(path)?;
     match bytes.iter().rposition(|b| *b == b'/') {
-        _ if bytes.is_empty() => Err(Failure::usage("the root directory cannot be made, removed or renamed")),
+        _ if bytes.is_empty() => Err(Failure::usage(
+            "the root directory cannot be made, removed or renamed",
+        )),
         Some(slash) => Ok((bytes[..slash].to_vec(), bytes[slash + 1..].to_vec())),
         None => Ok((vec![], bytes)),
     }
@@ -243,7 +284,11 @@ pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), Failur
 
 /// The path of `name` in `directory`, as [`cluster_path`] returns it.
 pub(crate) fn below(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
+    if directory.is_empty() {
+        name.to_vec()
+    } else {
+        [directory, b"/", name].concat()
+    }
 }
 
 /// Starts logging to standard error.
@@ -253,8 +298,10 @@ pub(crate) fn below(directory: &[u8], name: &[u8]) -> Vec<u8> {
 pub(crate) fn start_log(global: &Global) -> Result<(), Failure> {
     let filter = tracing_subscriber::EnvFilter::try_new(&global.log)
         .map_err(|error| Failure::usage(format!("--log {:?}: {error}", global.log)))?;
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_ansi(io::stderr().is_terminal()).with_writer(io::stderr);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(io::stderr().is_terminal())
+        .with_writer(io::stderr);
     // Errors of the logger would also go to standard error, which is what failed.
     let builder = builder.log_internal_errors(false);
     // Fails only if a subscriber is already installed, which happens only in tests.
@@ -277,7 +324,11 @@ mod tests {
         // SAFETY: the signal is either ignored or handled.
         let hang_up = || assert_eq!(unsafe { libc::raise(libc::SIGHUP) }, 0);
         for is_ignored in [true, false] {
-            set(if is_ignored { libc::SIG_IGN } else { libc::SIG_DFL });
+            set(if is_ignored {
+                libc::SIG_IGN
+            } else {
+                libc::SIG_DFL
+            });
             let mut interrupted = std::pin::pin!(interrupted());
             tokio::select! {
                 biased;
@@ -294,12 +345,20 @@ mod tests {
 
     #[test]
     fn failures_name_the_path_and_keep_their_code() {
-        let failed = |code| Err::<(), _>(dfs_client::Error::new(code, "looking up \"x\" in inode 7"));
-        let failure = failed(ErrorCode::NotFound).on("cannot remove", b"a/x\n").expect_err("failed");
+        let failed =
+            |code| Err::<(), _>(dfs_client::Error::new(code, "looking up \"x\" in inode 7"));
+        let failure = failed(ErrorCode::NotFound)
+            .on("cannot remove", b"a/x\n")
+            .expect_err("failed");
         assert_eq!(failure.message, "cannot remove /a/x\\n: not found");
         assert_eq!(failure.exit, Exit::NotFound);
-        let failure = failed(ErrorCode::TimedOut).on("cannot remove", b"a").expect_err("failed");
-        assert_eq!(failure.message, "cannot remove /a: looking up \"x\" in inode 7");
+        let failure = failed(ErrorCode::TimedOut)
+            .on("cannot remove", b"a")
+            .expect_err("failed");
+        assert_eq!(
+            failure.message,
+            "cannot remove /a: looking up \"x\" in inode 7"
+        );
     }
 
     #[test]
@@ -311,13 +370,29 @@ mod tests {
         let dots = cut("/a/../b").expect_err("dots");
         assert_eq!(dots.exit, Exit::Usage);
         assert!(dots.message.contains("`..` is not resolved"), "{dots}");
-        assert!(cut(&"x".repeat(256)).expect_err("long").message.contains("longer than 255 bytes"));
+        assert!(
+            cut(&"x".repeat(256))
+                .expect_err("long")
+                .message
+                .contains("longer than 255 bytes")
+        );
     }
 
     #[test]
     fn what_is_wrong_on_this_machine_gives_no_advice_about_the_cluster() {
         let error = dfs_client::Error::new(ErrorCode::IsDirectory, "/x is a directory");
-        assert!(Failure::from(error.clone()).hint.is_some_and(|hint| hint.contains("cp -r")));
-        assert_eq!(Failure::from(dfs_client::Error { is_local: true, ..error }).hint, None);
+        assert!(
+            Failure::from(error.clone())
+                .hint
+                .is_some_and(|hint| hint.contains("cp -r"))
+        );
+        assert_eq!(
+            Failure::from(dfs_client::Error {
+                is_local: true,
+                ..error
+            })
+            .hint,
+            None
+        );
     }
 }

@@ -125,14 +125,16 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::Unavailable
         | ErrorCode::Indeterminate
         | ErrorCode::TimedOut
-        | ErrorCode::Overloaded => {
-            Some("see which metadata nodes answer with `dfsctl meta status`; check --meta or DFS_META_ADDRS")
-        }
+        | ErrorCode::Overloaded => Some(
+            "see which metadata nodes answer with `dfsctl meta status`; check --meta or DFS_META_ADDRS",
+        ),
         ErrorCode::NotEnoughNodes => Some("see which storage nodes are alive with `dfsctl nodes`"),
         ErrorCode::NoSpace | ErrorCode::NoSpaceYet => {
             Some("see the space left with `dfsctl df`; add storage nodes or delete files")
         }
-        ErrorCode::Corrupt | ErrorCode::ChunkMissing => Some("see what is at risk with `dfsctl status`"),
+        ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
+            Some("see what is at risk with `dfsctl status`")
+        }
         ErrorCode::NotEmpty => Some("`dfsctl rm -r` removes a directory with its content"),
         ErrorCode::IsDirectory => {
             Some("`dfsctl ls` lists it; whole directories are copied through a mount, with `cp -r`")
@@ -142,7 +144,9 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
             "check that --meta or DFS_META_ADDRS names metadata nodes (port 4001), not storage nodes (4000); if so, dfsctl and \
              the cluster are several versions apart: install the same version",
         ),
-        ErrorCode::WrongCluster => Some("check --meta or DFS_META_ADDRS: they name another cluster"),
+        ErrorCode::WrongCluster => {
+            Some("check --meta or DFS_META_ADDRS: they name another cluster")
+        }
         ErrorCode::NotFound
         | ErrorCode::AlreadyExists
         | ErrorCode::NotDirectory
@@ -173,7 +177,11 @@ mod tests {
         assert_eq!(names.len(), ErrorCode::ALL.len());
         for code in ErrorCode::ALL {
             assert_ne!(Exit::from(code), Exit::Ok, "{code}");
-            assert_ne!(Exit::from(code), Exit::Unhealthy, "{code}: only an answered status is unhealthy");
+            assert_ne!(
+                Exit::from(code),
+                Exit::Unhealthy,
+                "{code}: only an answered status is unhealthy"
+            );
         }
     }
 
@@ -188,7 +196,11 @@ mod tests {
     #[test]
     fn retryable_codes_mean_the_cluster_did_not_serve() {
         for code in ErrorCode::ALL {
-            assert_eq!(code.is_retryable(), Exit::from(code) == Exit::Unreachable, "{code}");
+            assert_eq!(
+                code.is_retryable(),
+                Exit::from(code) == Exit::Unreachable,
+                "{code}"
+            );
         }
     }
 

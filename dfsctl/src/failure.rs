@@ -86,7 +86,13 @@ impl Failure {
     }
 
     fn new(exit: Exit, code: &'static str, message: impl fmt::Display) -> Self {
-        Self { exit, code, message: message.to_string(), hint: None, pipe: false }
+        Self {
+            exit,
+            code,
+            message: message.to_string(),
+            hint: None,
+            pipe: false,
+        }
     }
 
     /// Adds advice on what to do next.

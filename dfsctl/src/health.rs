@@ -148,7 +148,10 @@ pub struct BadlySpread {
 
 impl From<v1::SpreadCount> for BadlySpread {
     fn from(wire: v1::SpreadCount) -> Self {
-        Self { chunks: wire.chunks, at_ns: wire.at_ns }
+        Self {
+            chunks: wire.chunks,
+            at_ns: wire.at_ns,
+        }
     }
 }
 
@@ -203,13 +206,21 @@ impl Repair {
         if self.lacking_copies == 0 {
             return format!("{} running, {} waiting", self.active, self.queue);
         }
-        let left = format!("{} copies ({}) to make", self.lacking_copies, bytes(self.lacking_bytes));
+        let left = format!(
+            "{} copies ({}) to make",
+            self.lacking_copies,
+            bytes(self.lacking_bytes)
+        );
         let eta = match self.eta_ms {
             _ if self.no_room => "no node has room for some of them".to_owned(),
             Some(ms) => format!("done in {}", seconds(ms)),
             None => "no ETA yet".to_owned(),
         };
-        format!("{} running, {left} at {}/s, {eta}", self.active, bytes(self.bytes_per_s))
+        format!(
+            "{} running, {left} at {}/s, {eta}",
+            self.active,
+            bytes(self.bytes_per_s)
+        )
     }
 }
 
@@ -260,9 +271,16 @@ impl Status {
         let no_room = Some(wire.no_room).filter(|why| !why.is_empty());
         let restored = wire.restored;
         let chunks = wire.chunks.unwrap_or_default();
-        let members: Vec<_> = wire.members.into_iter().map(|member| (member.voter, Member::new(member))).collect();
+        let members: Vec<_> = wire
+            .members
+            .into_iter()
+            .map(|member| (member.voter, Member::new(member)))
+            .collect();
         let voters = members.iter().filter(|(voter, _)| *voter).count();
-        let reachable = members.iter().filter(|(voter, member)| *voter && member.reachable).count();
+        let reachable = members
+            .iter()
+            .filter(|(voter, member)| *voter && member.reachable)
+            .count();
         let mut status = Self {
             healthy: false,
             refuses_writes: false,
@@ -288,24 +306,35 @@ impl Status {
             copies: wire
                 .copies
                 .into_iter()
-                .map(|class| CopyClass { live: class.live, chunks: class.chunks, bytes: class.bytes })
+                .map(|class| CopyClass {
+                    live: class.live,
+                    chunks: class.chunks,
+                    bytes: class.bytes,
+                })
                 .collect(),
             badly_spread: wire.badly_spread.map(Into::into),
             repair,
-            garbage: Garbage { bytes: wire.garbage_bytes, chunks: wire.garbage_chunks },
+            garbage: Garbage {
+                bytes: wire.garbage_bytes,
+                chunks: wire.garbage_chunks,
+            },
             space_held: wire.space_held.unwrap_or_default().into(),
             inodes: wire.inodes,
             sessions: wire.sessions,
             pending_files: wire.pending_files,
             settings: wire.detector.unwrap_or_default().into(),
         };
-        status.refuses_writes = no_room.is_some() || status.alive() < u64::from(status.settings.write_quorum);
+        status.refuses_writes =
+            no_room.is_some() || status.alive() < u64::from(status.settings.write_quorum);
         status.problems = status.find_problems();
-        status.problems.extend(no_room.map(|why| format!("writes fail: {why}")));
+        status
+            .problems
+            .extend(no_room.map(|why| format!("writes fail: {why}")));
         status.healthy = status.problems.is_empty();
         status.remarks = status.find_remarks();
         status.remarks.extend(restored.map(|restored| {
-            let (as_of, kept) = (utc(restored.as_of_ns), restored.unknown_chunks);
+            let as_of = utc(restored.as_of_ns);
+let kept = restored.unknown_chunks;
             format!(
                 "the metadata was restored to its state of {as_of} UTC: nothing is deleted, and {kept} copies of unknown chunks are \
                  kept, until you run `dfsctl meta restore-finish`"
@@ -320,9 +349,16 @@ impl Status {
         let mut status = Self::new(v1::ClusterStatusResponse::default());
         let up = members.iter().filter(|member| member.reachable).count();
         status.chunks = None;
-        status.problems = vec![format!("no metadata leader: {up} of {} named nodes answer", members.len())];
+        status.problems = vec![format!(
+            "no metadata leader: {up} of {} named nodes answer",
+            members.len()
+        )];
         status.remarks.clear();
-        status.meta = Meta { leader: None, quorum: false, members };
+        status.meta = Meta {
+            leader: None,
+            quorum: false,
+            members,
+        };
         status
     }
 
@@ -348,7 +384,8 @@ impl Status {
 
     /// Whether writes fail only because too few storage nodes have room, and a rebalance would change that.
     fn has_emptier_nodes(&self) -> bool {
-        let has_room = |node: &Node| node.state == "alive" && node.used_bytes < node.capacity_bytes / 5 * 4;
+        let has_room =
+            |node: &Node| node.state == "alive" && node.used_bytes < node.capacity_bytes / 5 * 4;
         self.alive() >= u64::from(self.settings.write_quorum) && self.nodes.iter().any(has_room)
     }
 
@@ -361,14 +398,22 @@ impl Status {
             problems.push("less than a majority of the metadata nodes is reachable".into());
         }
         if chunks.missing > 0 {
-            problems.push(format!("{} missing: no live copy is known", counted(chunks.missing, "chunk")));
+            problems.push(format!(
+                "{} missing: no live copy is known",
+                counted(chunks.missing, "chunk")
+            ));
         }
         if chunks.unreadable > 0 {
             let chunks = counted(chunks.unreadable, "chunk");
-            problems.push(format!("{chunks} unreadable: every live copy is on a silent node"));
+            problems.push(format!(
+                "{chunks} unreadable: every live copy is on a silent node"
+            ));
         }
         if chunks.endangered > 0 {
-            problems.push(format!("{} endangered: one live copy is left", counted(chunks.endangered, "chunk")));
+            problems.push(format!(
+                "{} endangered: one live copy is left",
+                counted(chunks.endangered, "chunk")
+            ));
         }
         let lacking = chunks.under_replicated - chunks.arriving;
         if lacking > 0 {
@@ -378,15 +423,16 @@ impl Status {
                 self.settings.replication
             ));
         }
-        for node in self
-            .nodes
-            .iter()
-            .filter(|node| node.state == "suspect" && node.chunk_count > 0 && node.maintenance_until_ns == 0)
-        {
+        for node in self.nodes.iter().filter(|node| {
+            node.state == "suspect" && node.chunk_count > 0 && node.maintenance_until_ns == 0
+        }) {
             let why = node.silence(self.settings.suspect_ms);
             problems.push(format!("{} is suspect{}: {why}", node.name, node.since()));
         }
-        let losing = self.nodes.iter().filter(|node| node.serves() && node.counts_losses);
+        let losing = self
+            .nodes
+            .iter()
+            .filter(|node| node.serves() && node.counts_losses);
         problems.extend(losing.map(|node| {
             format!("{} has lost a disk or part of one: the copies that are missing now are being counted", node.name)
         }));
@@ -405,7 +451,12 @@ impl Status {
         let mut remarks = vec![];
         for node in self.nodes.iter().filter(|node| node.serves()) {
             let failed = node.disks.iter().filter(|disk| disk.failed);
-            remarks.extend(failed.map(|disk| format!("{}: disk {} has failed: {}", node.name, disk.path, disk.reason)));
+            remarks.extend(failed.map(|disk| {
+                format!(
+                    "{}: disk {} has failed: {}",
+                    node.name, disk.path, disk.reason
+                )
+            }));
             let paused = node.disks.iter().filter(|disk| disk.scrub_paused);
             remarks.extend(paused.map(|disk| {
                 format!(
@@ -415,7 +466,12 @@ impl Status {
             }));
         }
         for node in self.nodes.iter().filter(|node| node.state == "dead") {
-            remarks.push(format!("{} is dead{}: silent for {}", node.name, node.since(), seconds(node.silent_ms)));
+            remarks.push(format!(
+                "{} is dead{}: silent for {}",
+                node.name,
+                node.since(),
+                seconds(node.silent_ms)
+            ));
         }
         let used: u64 = self.nodes.iter().map(|node| node.used_bytes).sum();
         let spare = self.space_held.trash.copy_bytes + self.space_held.garbage.copy_bytes;
@@ -423,17 +479,34 @@ impl Status {
         let full = self.nodes.iter().filter(|node| node.is_nearly_full(spare));
         let full: Vec<_> = full.map(|node| node.name.as_str()).collect();
         if !full.is_empty() {
-            remarks.push(format!("over {FULL_PERCENT} % full: {}; add storage nodes or delete files", full.join(", ")));
+            remarks.push(format!(
+                "over {FULL_PERCENT} % full: {}; add storage nodes or delete files",
+                full.join(", ")
+            ));
         }
-        remarks.extend(self.nodes.iter().filter_map(|node| node.decision(self.repair)));
+        remarks.extend(
+            self.nodes
+                .iter()
+                .filter_map(|node| node.decision(self.repair)),
+        );
         let badly_spread = self.badly_spread.and_then(BadlySpread::words);
-        remarks.extend(badly_spread.map(|words| format!("{words}: `dfsctl rebalance start` spreads them")));
-        let down: Vec<_> = self.meta.members.iter().filter(|m| !m.reachable).map(|m| m.name.as_str()).collect();
+        remarks.extend(
+            badly_spread.map(|words| format!("{words}: `dfsctl rebalance start` spreads them")),
+        );
+        let down: Vec<_> = self
+            .meta
+            .members
+            .iter()
+            .filter(|m| !m.reachable)
+            .map(|m| m.name.as_str())
+            .collect();
         if !down.is_empty() {
             remarks.push(format!("metadata nodes not reachable: {}", down.join(", ")));
         }
         let alive = self.alive();
-        if (u64::from(self.settings.write_quorum)..u64::from(self.settings.replication)).contains(&alive) {
+        if (u64::from(self.settings.write_quorum)..u64::from(self.settings.replication))
+            .contains(&alive)
+        {
             remarks.push(format!(
                 "{} alive: new chunks cannot have {} copies",
                 counted(alive, "storage node"),
@@ -446,9 +519,15 @@ impl Status {
     /// Adds what the metadata nodes have told about their disks, and remarks on those that are nearly full.
     pub fn note_disks(&mut self, answers: &[v1::MetaStatusResponse]) {
         for member in &mut self.meta.members {
-            let Some(answer) = answers.iter().find(|answer| answer.raft_id == member.raft_id) else { continue };
+            let Some(answer) = answers
+                .iter()
+                .find(|answer| answer.raft_id == member.raft_id)
+            else {
+                continue;
+            };
             member.note_disk(answer);
-            let (free, size) = (answer.disk_free_bytes, answer.disk_bytes);
+            let free = answer.disk_free_bytes;
+            let size = answer.disk_bytes;
             if u128::from(free) * 100 < u128::from(size) * u128::from(100 - FULL_PERCENT) {
                 self.remarks.push(format!(
                     "metadata node {} has {} of {} left on its disk, and stops when there is none",
@@ -461,15 +540,29 @@ impl Status {
     }
 
     fn alive(&self) -> u64 {
-        let has_disk = |node: &Node| node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
-        self.nodes.iter().filter(|node| node.state == "alive" && has_disk(node)).count() as u64
+        let has_disk =
+            |node: &Node| node.disks.is_empty() || node.disks.iter().any(|disk| !disk.failed);
+        self.nodes
+            .iter()
+            .filter(|node| node.state == "alive" && has_disk(node))
+            .count() as u64
     }
 
     /// Describes what the next failure would cost.
     #[must_use]
     pub fn next_failure(&self) -> String {
-        let up = self.meta.members.iter().filter(|m| m.reachable && m.role != "learner").count();
-        let voters = self.meta.members.iter().filter(|m| m.role != "learner").count();
+        let up = self
+            .meta
+            .members
+            .iter()
+            .filter(|m| m.reachable && m.role != "learner")
+            .count();
+        let voters = self
+            .meta
+            .members
+            .iter()
+            .filter(|m| m.role != "learner")
+            .count();
         let spare = up.saturating_sub(voters / 2 + 1);
         let meta = match spare {
             0 => "the loss of one more metadata node stops the cluster until it is back".to_owned(),
@@ -483,8 +576,14 @@ impl Status {
         if self.chunks.unwrap_or_default().total == 0 {
             return "no chunk is stored yet".to_owned();
         }
-        let worst = self.nodes.iter().filter(|node| node.serves()).max_by_key(|node| node.if_it_fails);
-        let Some(worst) = worst else { return "no storage node serves".to_owned() };
+        let worst = self
+            .nodes
+            .iter()
+            .filter(|node| node.serves())
+            .max_by_key(|node| node.if_it_fails);
+        let Some(worst) = worst else {
+            return "no storage node serves".to_owned();
+        };
         let mut text = match worst.if_it_fails.lost_chunks + worst.if_it_fails.endangered_chunks {
             0 => "if any storage node fails: 0 chunks lost, 0 endangered".to_owned(),
             _ => format!("if {} fails: {}", worst.name, worst.if_it_fails.words()),
@@ -492,10 +591,17 @@ impl Status {
         if self.alive() <= u64::from(self.settings.replication) {
             text += ", and too few nodes are left for all copies";
         }
-        let silent: Vec<&str> =
-            self.nodes.iter().filter(|node| node.state == "suspect").map(|node| node.name.as_str()).collect();
+        let silent: Vec<&str> = self
+            .nodes
+            .iter()
+            .filter(|node| node.state == "suspect")
+            .map(|node| node.name.as_str())
+            .collect();
         if !silent.is_empty() {
-            text += &format!(" (not counting the copies on {}, suspect at the moment)", silent.join(" and "));
+            text += &format!(
+                " (not counting the copies on {}, suspect at the moment)",
+                silent.join(" and ")
+            );
         }
         text
     }
@@ -510,8 +616,17 @@ impl Status {
             };
             format!("{} with {copies} ({})", class.chunks, bytes(class.bytes))
         };
-        let classes: Vec<_> = self.copies.iter().filter(|class| class.chunks > 0).map(class).collect();
-        if classes.is_empty() { "none".to_owned() } else { classes.join(", ") }
+        let classes: Vec<_> = self
+            .copies
+            .iter()
+            .filter(|class| class.chunks > 0)
+            .map(class)
+            .collect();
+        if classes.is_empty() {
+            "none".to_owned()
+        } else {
+            classes.join(", ")
+        }
     }
 
     /// The result, followed by the problems and remarks.
@@ -541,9 +656,15 @@ impl Status {
             .collect();
         // Dead nodes do not count: their space cannot be used, and a node that returned with an empty disk would count
         // twice.
-        let sum =
-            |of: fn(&Node) -> u64| self.nodes.iter().filter(|node| node.serves()).map(of).fold(0, u64::saturating_add);
-        let (used, capacity) = (sum(|node| node.used_bytes), sum(|node| node.capacity_bytes));
+        let sum = |of: fn(&Node) -> u64| {
+            self.nodes
+                .iter()
+                .filter(|node| node.serves())
+                .map(of)
+                .fold(0, u64::saturating_add)
+        };
+        let used = sum(|node| node.used_bytes);
+        let capacity = sum(|node| node.capacity_bytes);
         format!(
             "{} alive, {} suspect, {} dead{}; {} of {} used ({} %)",
             state("alive"),
@@ -559,10 +680,23 @@ impl Status {
     /// Label and text of each line of the detailed status.
     #[must_use]
     pub fn facts(&self) -> Vec<(&'static str, String)> {
-        let up = self.meta.members.iter().filter(|member| member.reachable).count();
+        let up = self
+            .meta
+            .members
+            .iter()
+            .filter(|member| member.reachable)
+            .count();
         let leader = self.meta.leader.as_deref().unwrap_or("none");
-        let mut facts = vec![("metadata", format!("leader {leader}, {up} of {} reachable", self.meta.members.len()))];
-        let Some(chunks) = self.chunks else { return facts };
+        let mut facts = vec![(
+            "metadata",
+            format!(
+                "leader {leader}, {up} of {} reachable",
+                self.meta.members.len()
+            ),
+        )];
+        let Some(chunks) = self.chunks else {
+            return facts;
+        };
         facts.push(("storage", self.storage_words()));
         facts.push((
             "chunks",
@@ -582,18 +716,33 @@ impl Status {
         ));
         facts.push(("copies", self.copies_words()));
         facts.push(("repair", self.repair.words()));
-        facts.push(("garbage", format!("{} in {}", bytes(self.garbage.bytes), counted(self.garbage.chunks, "chunk"))));
+        facts.push((
+            "garbage",
+            format!(
+                "{} in {}",
+                bytes(self.garbage.bytes),
+                counted(self.garbage.chunks, "chunk")
+            ),
+        ));
         facts.push(("trash", self.space_held.trash_words()));
         let disks = || self.nodes.iter().flat_map(|node| &node.disks);
         let set_aside = disks().map(|disk| disk.quarantined_copies).sum::<u64>();
         if set_aside > 0 {
-            let size = bytes(disks().map(|disk| disk.quarantined_bytes).fold(0, u64::saturating_add));
+            let size = bytes(
+                disks()
+                    .map(|disk| disk.quarantined_bytes)
+                    .fold(0, u64::saturating_add),
+            );
             facts.push((
                 "set aside",
                 format!("{size} of bad copies ({set_aside}), in the directories `quarantine` of the disks"),
             ));
         }
-        facts.extend(self.space_held.unlisted_words().map(|words| ("unlisted", words)));
+        facts.extend(
+            self.space_held
+                .unlisted_words()
+                .map(|words| ("unlisted", words)),
+        );
         facts.push((
             "use",
             format!(
@@ -609,7 +758,11 @@ impl Status {
 }
 
 fn has(chunks: u64) -> String {
-    if chunks == 1 { "the one chunk has".into() } else { format!("all {chunks} chunks have") }
+    if chunks == 1 {
+        "the one chunk has".into()
+    } else {
+        format!("all {chunks} chunks have")
+    }
 }
 
 impl Member {
@@ -636,7 +789,8 @@ impl Member {
 
     pub(crate) fn note_disk(&mut self, answer: &v1::MetaStatusResponse) {
         if answer.disk_bytes > 0 {
-            (self.disk_free_bytes, self.disk_bytes) = (Some(answer.disk_free_bytes), Some(answer.disk_bytes));
+            self.disk_free_bytes = Some(answer.disk_free_bytes);
+            self.disk_bytes = Some(answer.disk_bytes);
         }
     }
 }

@@ -32,8 +32,13 @@ use crate::{cli::Cli, exit::Exit, failure::Failure};
 pub fn command() -> clap::Command {
     // `-h` shows the options of the verb itself. The client options, which every verb accepts, are shown by `--help`.
     Cli::command().mut_args(|arg| {
-        let everyday = ["meta", "json", "quiet", "help", "version"].contains(&arg.get_id().as_str());
-        if everyday { arg } else { arg.hide_short_help(true) }
+        let everyday =
+            ["meta", "json", "quiet", "help", "version"].contains(&arg.get_id().as_str());
+        if everyday {
+            arg
+        } else {
+            arg.hide_short_help(true)
+        }
     })
 }
 
@@ -68,13 +73,19 @@ fn refuse(error: ParseError, json: bool) -> ExitCode {
         ParseError::Clap(error) if !error.use_stderr() || !json => {
             // If even the help text cannot be printed, nothing else can be done.
             drop(error.print());
-            ExitCode::from(if error.use_stderr() { Exit::Usage } else { Exit::Ok } as u8)
+            ExitCode::from(if error.use_stderr() {
+                Exit::Usage
+            } else {
+                Exit::Ok
+            } as u8)
         }
         ParseError::Clap(error) => {
             // The first paragraph describes the error; the others repeat the usage.
             let text = error.to_string();
             let first = text.split("\n\n").next().unwrap_or_default();
-            Failure::usage(first.trim_start_matches("error: ")).hint("try --help").report(json)
+            Failure::usage(first.trim_start_matches("error: "))
+                .hint("try --help")
+                .report(json)
         }
         ParseError::File(error) => Failure::usage(error).report(json),
     }
@@ -109,13 +120,25 @@ mod tests {
             assert!(parse(line).is_ok(), "{line:?}");
         }
         assert!(parse(&["delete"]).is_err());
-        assert!(parse(&["delete", "--name", "N", "--id", "00112233445566778899aabbccddeeff"]).is_err());
+        assert!(
+            parse(&[
+                "delete",
+                "--name",
+                "N",
+                "--id",
+                "00112233445566778899aabbccddeeff"
+            ])
+            .is_err()
+        );
         assert!(parse(&["delete", "--id", "xyz"]).is_err());
     }
 
     #[test]
     fn global_options_stand_before_or_behind_the_verb() {
-        for line in [&["--meta", "a:1,b:2", "--json", "status"][..], &["status", "--json", "--meta", "a:1,b:2"]] {
+        for line in [
+            &["--meta", "a:1,b:2", "--json", "status"][..],
+            &["status", "--json", "--meta", "a:1,b:2"],
+        ] {
             let cli = parse(line).expect("parses");
             assert_eq!(cli.global.client.meta, ["a:1", "b:2"]);
             assert!(cli.global.json);
@@ -172,7 +195,10 @@ mod tests {
             "dev pause storage-1",
             "dev resume storage-1",
         ] {
-            assert!(parse(&line.split(' ').collect::<Vec<_>>()).is_ok(), "{line}");
+            assert!(
+                parse(&line.split(' ').collect::<Vec<_>>()).is_ok(),
+                "{line}"
+            );
         }
         for line in [
             "wait",
@@ -186,15 +212,25 @@ mod tests {
             "repair",
             "scrub",
         ] {
-            assert!(parse(&line.split(' ').collect::<Vec<_>>()).is_err(), "{line}");
+            assert!(
+                parse(&line.split(' ').collect::<Vec<_>>()).is_err(),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn names_are_any_bytes() {
         use std::os::unix::ffi::OsStringExt as _;
-        let args = ["dfsctl".into(), "cat".into(), OsString::from_vec(b"/a\xff".to_vec())];
-        let cli = Cli::from_arg_matches(&command().try_get_matches_from(args).expect("parses")).expect("fits");
-        assert!(matches!(cli.verb, Verb::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec())));
+        let args = [
+            "dfsctl".into(),
+            "cat".into(),
+            OsString::from_vec(b"/a\xff".to_vec()),
+        ];
+        let cli = Cli::from_arg_matches(&command().try_get_matches_from(args).expect("parses"))
+            .expect("fits");
+        assert!(
+            matches!(cli.verb, Verb::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec()))
+        );
     }
 }

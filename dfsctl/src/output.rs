@@ -47,7 +47,9 @@ impl Output {
             text.push('\n');
         }
         let mut out = io::stdout().lock();
-        out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|error| Failure::stdout(&error))
+        out.write_all(text.as_bytes())
+            .and_then(|()| out.flush())
+            .map_err(|error| Failure::stdout(&error))
     }
 
     /// Prints `value` as one line of JSON.

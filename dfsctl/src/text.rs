@@ -20,12 +20,17 @@ pub(crate) fn escape(name: &[u8]) -> String {
                 '\\' => out.push_str("\\\\"),
                 c if c.is_control() => {
                     let mut bytes = [0; 4];
-                    c.encode_utf8(&mut bytes).bytes().for_each(|b| out.push_str(&format!("\\{b:03o}")));
+                    c.encode_utf8(&mut bytes)
+                        .bytes()
+                        .for_each(|b| out.push_str(&format!("\\{b:03o}")));
                 }
                 c => out.push(c),
             }
         }
-        piece.invalid().iter().for_each(|b| out.push_str(&format!("\\{b:03o}")));
+        piece
+            .invalid()
+            .iter()
+            .for_each(|b| out.push_str(&format!("\\{b:03o}")));
     }
     out
 }
@@ -40,9 +45,21 @@ pub(crate) fn json_name(object: &mut Map<String, Value>, key: &str, name: &[u8])
 
 /// Puts `names` into a JSON object under `key`, and the bytes of all of them under `KEY_hex` if one is not UTF-8.
 pub(crate) fn json_names<T: AsRef<[u8]>>(object: &mut Map<String, Value>, key: &str, names: &[T]) {
-    object.insert(key.to_owned(), names.iter().map(|name| String::from_utf8_lossy(name.as_ref())).collect());
-    if names.iter().any(|name| std::str::from_utf8(name.as_ref()).is_err()) {
-        object.insert(format!("{key}_hex"), names.iter().map(|name| hex(name.as_ref())).collect());
+    object.insert(
+        key.to_owned(),
+        names
+            .iter()
+            .map(|name| String::from_utf8_lossy(name.as_ref()))
+            .collect(),
+    );
+    if names
+        .iter()
+        .any(|name| std::str::from_utf8(name.as_ref()).is_err())
+    {
+        object.insert(
+            format!("{key}_hex"),
+            names.iter().map(|name| hex(name.as_ref())).collect(),
+        );
     }
 }
 
@@ -56,7 +73,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[must_use]
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let (mut value, mut unit) = (count as f64, 0);
+    let mut value = count as f64;
+    let mut unit = 0;
     while value >= 999.5 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
@@ -72,13 +90,24 @@ pub(crate) fn bytes(count: u64) -> String {
 /// A number with its noun: `1 chunk`, `2 chunks`.
 #[must_use]
 pub(crate) fn counted(count: u64, noun: &str) -> String {
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+    if count == 1 {
+        format!("1 {noun}")
+    } else {
+        format!("{count} {noun}s")
+    }
 }
 
 /// `part` of `whole` in percent. Rounded up, so that 0 % means that nothing is used.
 #[must_use]
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
-    if whole == 0 { 0 } else { (u128::from(part) * 100).div_ceil(u128::from(whole)).try_into().unwrap_or(u64::MAX) }
+    if whole == 0 {
+        0
+    } else {
+        (u128::from(part) * 100)
+            .div_ceil(u128::from(whole))
+            .try_into()
+            .unwrap_or(u64::MAX)
+    }
 }
 
 /// Parses a UTC time such as `2026-01-31T12:34[:56]`, also with a space instead of the `T`. Returns nanoseconds since
@@ -89,10 +118,16 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
 pub(crate) fn parse_utc(text: &str) -> Option<i64> {
     let text = text.strip_suffix('Z').unwrap_or(text);
     let (date, time) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
-    let number = |text: &str| text.parse::<i64>().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()));
+    let number = |text: &str| {
+        text.parse::<i64>()
+            .ok()
+            .filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
+    };
     let date: Vec<i64> = date.split('-').map(number).collect::<Option<_>>()?;
     let time: Vec<i64> = time.split(':').map(number).collect::<Option<_>>()?;
-    let [year, month, day] = date[..] else { return None };
+    let [year, month, day] = date[..] else {
+        return None;
+    };
     let (hour, minute, second) = match time[..] {
         [hour, minute] => (hour, minute, 0),
         [hour, minute, second] => (hour, minute, second),
@@ -108,9 +143,12 @@ pub(crate) fn parse_utc(text: &str) -> Option<i64> {
         return None;
     }
     let shifted_year = if month <= 2 { year - 1 } else { year };
-    let (era, year_of_era) = (shifted_year.div_euclid(400), shifted_year.rem_euclid(400));
+    let era = shifted_year.div_euclid(400);
+    let year_of_era = shifted_year.rem_euclid(400);
     let day_of_year = (153 * (if month > 2 { month - 3 } else { month + 9 }) + 2) / 5 + day - 1;
-    let days = era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468;
+    let days = era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100
+        + day_of_year
+        - 719_468;
     (days * 86_400 + hour * 3600 + minute * 60 + second).checked_mul(1_000_000_000)
 }
 
@@ -136,14 +174,22 @@ impl Table {
     pub(crate) fn new(columns: &[(&str, Align)]) -> Self {
         Self {
             columns: columns.iter().map(|(_, align)| *align).collect(),
-            rows: vec![columns.iter().map(|(heading, _)| (*heading).to_owned()).collect()],
+            rows: vec![
+                columns
+                    .iter()
+                    .map(|(heading, _)| (*heading).to_owned())
+                    .collect(),
+            ],
         }
     }
 
     /// A table without a heading.
     #[must_use]
     pub(crate) fn bare(columns: &[Align]) -> Self {
-        Self { columns: columns.to_vec(), rows: vec![] }
+        Self {
+            columns: columns.to_vec(),
+            rows: vec![],
+        }
     }
 
     /// Adds a row; it must have one cell for each column.
@@ -155,13 +201,22 @@ impl Table {
     /// The aligned lines, without trailing spaces.
     #[must_use]
     pub(crate) fn lines(&self) -> Vec<String> {
-        let width = |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .map(|row| row[column].chars().count())
+                .max()
+                .unwrap_or(0)
+        };
         let widths: Vec<_> = (0..self.columns.len()).map(width).collect();
         let line = |row: &Vec<String>| {
-            let cells = row.iter().zip(&self.columns).zip(&widths).map(|((cell, align), width)| match align {
-                Align::Left => format!("{cell:<width$}"),
-                Align::Right => format!("{cell:>width$}"),
-            });
+            let cells =
+                row.iter().zip(&self.columns).zip(&widths).map(
+                    |((cell, align), width)| match align {
+                        Align::Left => format!("{cell:<width$}"),
+                        Align::Right => format!("{cell:>width$}"),
+                    },
+                );
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
         };
         self.rows.iter().map(line).collect()
@@ -215,11 +270,21 @@ mod tests {
         assert_eq!(utc(1_798_761_599_000_000_000), "2026-12-31 23:59:59");
         for time_ns in [0, 951_782_400_000_000_000, 1_798_761_599_000_000_000] {
             assert_eq!(parse_utc(&utc(time_ns)), Some(time_ns));
-            assert_eq!(parse_utc(&format!("{}Z", utc(time_ns).replace(' ', "T"))), Some(time_ns));
+            assert_eq!(
+                parse_utc(&format!("{}Z", utc(time_ns).replace(' ', "T"))),
+                Some(time_ns)
+            );
         }
         assert_eq!(parse_utc("2000-02-29"), Some(951_782_400_000_000_000));
-        for text in ["", "2026-13-01", "2026-01-01T24:00", "2026-01-01T10", "10m", "2026-1-1-1", "9999999999999-01-01"]
-        {
+        for text in [
+            "",
+            "2026-13-01",
+            "2026-01-01T24:00",
+            "2026-01-01T10",
+            "10m",
+            "2026-1-1-1",
+            "9999999999999-01-01",
+        ] {
             assert_eq!(parse_utc(text), None, "{text}");
         }
     }

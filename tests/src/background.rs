@@ -39,8 +39,15 @@ impl Background {
     ///
     /// # Errors
     /// The mount does not come up.
-    pub fn start_program(program: &Path, cluster: &Cluster, name: &str, options: &str, point: &str) -> Result<Self> {
-        let (path, log) = (cluster.dir().join(name), cluster.log(name));
+    pub fn start_program(
+        program: &Path,
+        cluster: &Cluster,
+        name: &str,
+        options: &str,
+        point: &str,
+    ) -> Result<Self> {
+        let path = cluster.dir().join(name);
+        let log = cluster.log(name);
         fs::create_dir_all(&path)?;
         let mut all = format!("log_file={}", log.display());
         if !options.is_empty() {
@@ -51,9 +58,17 @@ impl Background {
         command.args(args).env(VARIABLE, point);
         let output = program::output(&mut command)?;
         ensure!(output.code == 0, "mount.dfs {args:?}: {output:?}");
-        let mut mount = Self { path, log, supervisor: 0 };
+        let mut mount = Self {
+            path,
+            log,
+            supervisor: 0,
+        };
         mount.supervisor = parent(mount.server()?)?;
-        ensure!(comm(mount.supervisor)? == "dfs-supervisor", "{}", comm(mount.supervisor)?);
+        ensure!(
+            comm(mount.supervisor)? == "dfs-supervisor",
+            "{}",
+            comm(mount.supervisor)?
+        );
         Ok(mount)
     }
 
@@ -77,7 +92,8 @@ impl Background {
     /// What `dfsctl mount status` says about the mount.
     fn status(&self) -> Result<Value> {
         let output = program::dfsctl(&["mount", "status", text(&self.path)?, "--json"])?;
-        let all: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+        let all: Value =
+            serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
         all.get(0).cloned().with_context(|| format!("{output:?}"))
     }
 
@@ -91,7 +107,10 @@ impl Background {
             Ok(status) if status["state"] == "not-responding" => None,
             status => Some(status),
         })??;
-        status.get("report").cloned().with_context(|| status.to_string())
+        status
+            .get("report")
+            .cloned()
+            .with_context(|| status.to_string())
     }
 
     /// Pid of the serving process.
@@ -135,7 +154,9 @@ impl Background {
     /// # Errors
     /// No other process serves in time.
     pub fn until_served_by_another(&self, before: u32) -> Result<u32> {
-        wait::until_some("another process serves the mount", || self.server().ok().filter(|pid| *pid != before))
+        wait::until_some("another process serves the mount", || {
+            self.server().ok().filter(|pid| *pid != before)
+        })
     }
 
     /// Unmounts as a user does. Both processes must end.
@@ -146,14 +167,19 @@ impl Background {
         let server = self.server()?;
         let output = program::run(Path::new("umount"), &[text(&self.path)?])?;
         ensure!(output.code == 0, "{output:?}");
-        wait::until("both processes end", || !runs(server) && !runs(self.supervisor))
+        wait::until("both processes end", || {
+            !runs(server) && !runs(self.supervisor)
+        })
     }
 }
 
 impl Drop for Background {
     fn drop(&mut self) {
         let server = self.server().ok();
-        for pid in [Some(self.supervisor).filter(|pid| *pid != 0), server].into_iter().flatten() {
+        for pid in [Some(self.supervisor).filter(|pid| *pid != 0), server]
+            .into_iter()
+            .flatten()
+        {
             let _ = process::send(pid, libc::SIGKILL);
         }
         if mount::is_mounted(&self.path) {
@@ -171,7 +197,11 @@ pub fn runs(pid: u32) -> bool {
 /// The fields of /proc/PID/stat after the process name: state, parent and so on; see proc_pid_stat(5).
 fn stat(pid: u32) -> Result<String> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    Ok(text.rsplit_once(") ").context("a name in brackets")?.1.to_owned())
+    Ok(text
+        .rsplit_once(") ")
+        .context("a name in brackets")?
+        .1
+        .to_owned())
 }
 
 fn parent(pid: u32) -> Result<u32> {
@@ -182,7 +212,9 @@ fn parent(pid: u32) -> Result<u32> {
 }
 
 fn comm(pid: u32) -> Result<String> {
-    Ok(fs::read_to_string(format!("/proc/{pid}/comm"))?.trim().to_owned())
+    Ok(fs::read_to_string(format!("/proc/{pid}/comm"))?
+        .trim()
+        .to_owned())
 }
 
 fn text(path: &Path) -> Result<&str> {

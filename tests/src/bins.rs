@@ -11,11 +11,22 @@ use anyhow::{Context, Result, ensure};
 pub fn path(name: &str) -> Result<PathBuf> {
     let here = std::env::current_exe().context("own path")?;
     // The executable is target/release/deps/cluster-1234 or target/release/dfs-bench.
-    let dir = here.ancestors().find(|dir| dir.join("dfsctl").is_file()).unwrap_or(&here).to_path_buf();
+    let dir = here
+        .ancestors()
+        .find(|dir| dir.join("dfsctl").is_file())
+        .unwrap_or(&here)
+        .to_path_buf();
     // Cargo does not allow a dot in the name of a target, so the mount program is built as mount-dfs.
-    let file = if name == "mount.dfs" { "mount-dfs" } else { name };
+    let file = if name == "mount.dfs" {
+        "mount-dfs"
+    } else {
+        name
+    };
     let path = dir.join(file);
-    ensure!(path.is_file(), "{name} is not built: run `cargo build --release --workspace --bins` first");
+    ensure!(
+        path.is_file(),
+        "{name} is not built: run `cargo build --release --workspace --bins` first"
+    );
     Ok(path)
 }
 

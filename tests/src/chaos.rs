@@ -93,23 +93,40 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults: u64 = self.faults.values().sum();
-        writeln!(f, "{} rounds, {faults} faults, healed within {:.1} s", self.rounds, self.healed_in.as_secs_f64())?;
+        writeln!(
+            f,
+            "{} rounds, {faults} faults, healed within {:.1} s",
+            self.rounds,
+            self.healed_in.as_secs_f64()
+        )?;
         for (kind, count) in &self.faults {
             writeln!(f, "  {kind:<22} {count:>5}")?;
         }
-        let ((operations, unknown), (objects, undecided)) = (self.operations, self.histories);
-        writeln!(f, "{operations} operations on small files, {unknown} without a certain answer")?;
-        writeln!(f, "{objects} histories judged, {undecided} of them too long")?;
+        let (operations, unknown) = self.operations;
+        let (objects, undecided) = self.histories;
+        writeln!(
+            f,
+            "{operations} operations on small files, {unknown} without a certain answer"
+        )?;
+        writeln!(
+            f,
+            "{objects} histories judged, {undecided} of them too long"
+        )?;
         for (what, (well, failed)) in &self.steps {
             writeln!(f, "  {what:<22} {well:>5} without error, {failed} with one")?;
         }
         let (in_trees, small) = self.acknowledged;
-        writeln!(f, "{in_trees} files of trees and {small} small files acknowledged")?;
+        writeln!(
+            f,
+            "{in_trees} files of trees and {small} small files acknowledged"
+        )?;
         for (what, count) in &self.remarks {
             writeln!(f, "  {what}: {count}")?;
         }
         writeln!(f, "{} findings", self.findings.len())?;
-        self.findings.iter().try_for_each(|finding| writeln!(f, "  FINDING: {finding}"))
+        self.findings
+            .iter()
+            .try_for_each(|finding| writeln!(f, "  FINDING: {finding}"))
     }
 }
 
@@ -141,10 +158,17 @@ pub fn run(settings: &Settings) -> Result<Report> {
     }
     cluster.start_all().context("start")?;
     let options = format!("cache=0,timeout={}s", DEADLINE.as_secs());
-    let mounts = vec![cluster.mount_with(&options)?, cluster.mount_supervised(&options)?];
+    let mounts = vec![
+        cluster.mount_with(&options)?,
+        cluster.mount_supervised(&options)?,
+    ];
     let mut field = field::Field::new(cluster, mounts, settings.verbose)?;
     for round in 0..settings.rounds {
-        field.round(settings.seed + round, settings.round, settings.script.as_deref())?;
+        field.round(
+            settings.seed + round,
+            settings.round,
+            settings.script.as_deref(),
+        )?;
         if !field.report.findings.is_empty() {
             break;
         }

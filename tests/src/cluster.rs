@@ -72,8 +72,12 @@ impl Builder {
         self.expected.warnings = true;
         // What the test has set itself stays.
         let own = std::mem::take(&mut self.meta_flags);
-        let short = self.meta_flag("--suspect", "1500ms").meta_flag("--dead", "4s");
-        own.iter().fold(short, |builder, (flag, value)| builder.meta_flag(flag, value))
+        let short = self
+            .meta_flag("--suspect", "1500ms")
+            .meta_flag("--dead", "4s");
+        own.iter().fold(short, |builder, (flag, value)| {
+            builder.meta_flag(flag, value)
+        })
     }
 
     /// Allows log lines that contain this text, including ERROR lines.
@@ -112,8 +116,12 @@ impl Builder {
             Some(mounts) => Site::Network(Network::new(&self.names(mounts))?),
         };
         let mut cluster = Cluster {
-            metas: (1..=self.metas).map(|i| site.address(&format!("meta-{i}"), 4100 + i)).collect(),
-            storages: (1..=self.storages).map(|i| site.address(&format!("storage-{i}"), 4000 + i)).collect(),
+            metas: (1..=self.metas)
+                .map(|i| site.address(&format!("meta-{i}"), 4100 + i))
+                .collect(),
+            storages: (1..=self.storages)
+                .map(|i| site.address(&format!("storage-{i}"), 4000 + i))
+                .collect(),
             processes: Vec::new(),
             mounts: 0,
             expected: self.expected.clone(),
@@ -136,8 +144,15 @@ impl Builder {
     }
 
     fn names(&self, mounts: usize) -> Vec<String> {
-        let counts = [("meta", self.metas), ("storage", self.storages), ("mnt", mounts)];
-        counts.iter().flat_map(|(kind, count)| (1..=*count).map(move |i| format!("{kind}-{i}"))).collect()
+        let counts = [
+            ("meta", self.metas),
+            ("storage", self.storages),
+            ("mnt", mounts),
+        ];
+        counts
+            .iter()
+            .flat_map(|(kind, count)| (1..=*count).map(move |i| format!("{kind}-{i}")))
+            .collect()
     }
 }
 
@@ -217,7 +232,11 @@ impl Cluster {
                 let entry = entry?;
                 if entry.file_type()?.is_dir() {
                     left.push(entry.path());
-                } else if entry.path().extension().is_some_and(|extension| extension == "chunk") {
+                } else if entry
+                    .path()
+                    .extension()
+                    .is_some_and(|extension| extension == "chunk")
+                {
                     found.push(entry.path());
                 }
             }
@@ -231,7 +250,12 @@ impl Cluster {
     /// # Errors
     /// A data directory cannot be read.
     pub fn count_chunk_files(&self) -> Result<usize> {
-        (1..=self.storages.len()).map(|i| self.chunk_files(&format!("storage-{i}")).map(|files| files.len())).sum()
+        (1..=self.storages.len())
+            .map(|i| {
+                self.chunk_files(&format!("storage-{i}"))
+                    .map(|files| files.len())
+            })
+            .sum()
     }
 
     /// Gives a small disk to a node that was never started, see [`Disk`].
@@ -249,7 +273,9 @@ impl Cluster {
     /// # Errors
     /// The node has no small disk.
     pub fn disk(&self, name: &str) -> Result<&Disk> {
-        self.disks.get(name).with_context(|| format!("{name} has no disk of its own"))
+        self.disks
+            .get(name)
+            .with_context(|| format!("{name} has no disk of its own"))
     }
 
     /// Keeps the directory after the cluster is dropped.
@@ -265,15 +291,29 @@ impl Cluster {
 
     fn describe_meta(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
         let name = format!("meta-{i}");
-        let peers: Vec<_> = self.metas.iter().enumerate().map(|(at, addr)| format!("meta-{}={addr}", at + 1)).collect();
+        let peers: Vec<_> = self
+            .metas
+            .iter()
+            .enumerate()
+            .map(|(at, addr)| format!("meta-{}={addr}", at + 1))
+            .collect();
         let address = &self.metas[i - 1];
         let own = [("--peers", peers.join(","))];
         self.describe_node("dfs-meta", &name, address, &own, flags)
     }
 
     fn describe_storage(&self, i: usize, flags: &[(String, String)]) -> Result<Process> {
-        let own = [("--meta", self.meta_addresses()), ("--rack", format!("rack-{i}"))];
-        self.describe_node("dfs-storage", &format!("storage-{i}"), &self.storages[i - 1], &own, flags)
+        let own = [
+            ("--meta", self.meta_addresses()),
+            ("--rack", format!("rack-{i}")),
+        ];
+        self.describe_node(
+            "dfs-storage",
+            &format!("storage-{i}"),
+            &self.storages[i - 1],
+            &own,
+            flags,
+        )
     }
 
     fn describe_node(
@@ -285,11 +325,27 @@ impl Cluster {
         flags: &[(String, String)],
     ) -> Result<Process> {
         let data = self.data_dir(name).display().to_string();
-        let common = [("--name", name), ("--listen", address), ("--advertise", address), ("--data-dir", &data)];
+        let common = [
+            ("--name", name),
+            ("--listen", address),
+            ("--advertise", address),
+            ("--data-dir", &data),
+        ];
         let mut args: Vec<String> = Vec::new();
-        args.extend(common.iter().flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]));
-        args.extend(own.iter().flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]));
-        args.extend(flags.iter().flat_map(|(flag, value)| [flag.clone(), value.clone()]));
+        args.extend(
+            common
+                .iter()
+                .flat_map(|(flag, value)| [(*flag).to_owned(), (*value).to_owned()]),
+        );
+        args.extend(
+            own.iter()
+                .flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]),
+        );
+        args.extend(
+            flags
+                .iter()
+                .flat_map(|(flag, value)| [flag.clone(), value.clone()]),
+        );
         let process = Process::new(name, bins::path(program)?, args, Vec::new(), self.log(name));
         Ok(process.on(self.site.namespace(name)))
     }
@@ -299,7 +355,8 @@ impl Cluster {
     /// # Errors
     /// The node cannot be started.
     pub fn join_meta(&mut self, i: usize) -> Result<String> {
-        let (name, address) = (format!("meta-{i}"), self.meta_address(i));
+        let name = format!("meta-{i}");
+        let address = self.meta_address(i);
         let own = [("--join", self.meta_addresses())];
         let process = self.describe_node("dfs-meta", &name, &address, &own, &self.meta_flags)?;
         self.processes.insert(0, process);
@@ -340,7 +397,10 @@ impl Cluster {
     /// # Panics
     /// There is no node with this name.
     pub fn node(&mut self, name: &str) -> &mut Process {
-        let found = self.processes.iter_mut().find(|process| process.name() == name);
+        let found = self
+            .processes
+            .iter_mut()
+            .find(|process| process.name() == name);
         found.unwrap_or_else(|| panic!("no node {name}"))
     }
 
@@ -364,7 +424,10 @@ impl Cluster {
         // replace another one before that.
         wait::until("all metadata nodes take part", || {
             self.status().is_ok_and(|status| {
-                let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
+                let members = status["meta"]["members"]
+                    .as_array()
+                    .cloned()
+                    .unwrap_or_default();
                 members.iter().all(|member| member["reachable"] == true)
             })
         })
@@ -401,7 +464,10 @@ impl Cluster {
     pub fn start_joining(&mut self, name: &str) -> Result<()> {
         let log = self.log(name);
         // It may have joined before.
-        let joins = || fs::read_to_string(&log).map_or(0, |log| log.matches("has caught up and takes part").count());
+        let joins = || {
+            fs::read_to_string(&log)
+                .map_or(0, |log| log.matches("has caught up and takes part").count())
+        };
         let before = joins();
         self.start(name)?;
         wait::until(&format!("{name} takes part"), || joins() > before)
@@ -415,10 +481,16 @@ impl Cluster {
         let mut last = String::new();
         let waited = wait::until_some(&format!("{count} storage nodes are alive"), || {
             // Without this check, the loop would wait in vain for a dead process.
-            if let Some((process, status)) = self.processes.iter_mut().find_map(|p| p.ended().map(|status| (p, status)))
+            if let Some((process, status)) = self
+                .processes
+                .iter_mut()
+                .find_map(|p| p.ended().map(|status| (p, status)))
             {
                 let said = logs::tail(process.log(), 20);
-                return Some(Err(anyhow!("{} ended with {status}: {said}", process.name())));
+                return Some(Err(anyhow!(
+                    "{} ended with {status}: {said}",
+                    process.name()
+                )));
             }
             match self.status() {
                 Ok(status) => {
@@ -443,7 +515,9 @@ impl Cluster {
         self.dfsctl_ok(&["wait", "healthy", "--timeout", &timeout])?;
         // The last copies of new chunks may still be on their way in a healthy cluster.
         wait::until("every chunk has all its copies", || {
-            self.status().is_ok_and(|status| status["healthy"] == true && status["chunks"]["under_replicated"] == 0)
+            self.status().is_ok_and(|status| {
+                status["healthy"] == true && status["chunks"]["under_replicated"] == 0
+            })
         })
     }
 
@@ -475,7 +549,11 @@ impl Cluster {
     pub fn dfsctl(&self, args: &[&str]) -> Result<Output> {
         let meta = self.meta_addresses();
         let args = [&["--meta", meta.as_str()], args].concat();
-        run_on(self.site.namespace(network::HUB).as_deref(), &bins::path("dfsctl")?, &args)
+        run_on(
+            self.site.namespace(network::HUB).as_deref(),
+            &bins::path("dfsctl")?,
+            &args,
+        )
     }
 
     /// Runs `dfsctl` and requires exit code 0.
@@ -515,8 +593,16 @@ impl Cluster {
     fn mount_by(&mut self, options: &str, more: &[&str]) -> Result<Mount> {
         self.mounts += 1;
         let name = format!("mnt-{}", self.mounts);
-        let (path, log) = (self.dir().join(&name), self.log(&name));
-        Mount::start_on(self.site.namespace(&name), &self.meta_addresses(), &path, options, more, log)
+        let path = self.dir().join(&name);
+        let log = self.log(&name);
+        Mount::start_on(
+            self.site.namespace(&name),
+            &self.meta_addresses(),
+            &path,
+            options,
+            more,
+            log,
+        )
     }
 
     /// Ends the test: unmounts, stops all running nodes, and checks all logs.
@@ -545,7 +631,12 @@ impl Cluster {
         for entry in fs::read_dir(self.dir().join("log"))? {
             let path = entry?.path();
             let lines = logs::unexpected(&path, &self.expected);
-            ensure!(lines.is_empty(), "unexpected in {}:\n{}", path.display(), lines.join("\n"));
+            ensure!(
+                lines.is_empty(),
+                "unexpected in {}:\n{}",
+                path.display(),
+                lines.join("\n")
+            );
         }
         Ok(())
     }
@@ -561,9 +652,16 @@ impl Drop for Cluster {
         if self.finished {
             return;
         }
-        let logs = fs::read_dir(self.dir().join("log")).into_iter().flatten().flatten();
+        let logs = fs::read_dir(self.dir().join("log"))
+            .into_iter()
+            .flatten()
+            .flatten();
         for entry in logs {
-            eprintln!("---- end of {}\n{}", entry.file_name().display(), logs::tail(&entry.path(), 15));
+            eprintln!(
+                "---- end of {}\n{}",
+                entry.file_name().display(),
+                logs::tail(&entry.path(), 15)
+            );
         }
         if std::env::var_os("DFS_TEST_KEEP").is_some() {
             self.dir.disable_cleanup(true);
@@ -575,6 +673,9 @@ impl Drop for Cluster {
 /// Number of storage nodes that are alive according to a status document.
 #[must_use]
 pub fn alive(status: &Value) -> usize {
-    let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let nodes = status["nodes"]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default();
     nodes.iter().filter(|node| node["state"] == "alive").count()
 }

@@ -33,9 +33,12 @@ impl Process {
     /// # Errors
     /// The process does not die in time, or dies in another way.
     pub fn await_crash(&mut self, point: &str) -> Result<()> {
-        let status = self.wait_exit().with_context(|| format!("{} was to die at {point}", self.name()))?;
+        let status = self
+            .wait_exit()
+            .with_context(|| format!("{} was to die at {point}", self.name()))?;
         self.set_env(VARIABLE, None);
-        died_there(status, point, &logs::tail(self.log(), 40)).with_context(|| self.name().to_owned())
+        died_there(status, point, &logs::tail(self.log(), 40))
+            .with_context(|| self.name().to_owned())
     }
 }
 
@@ -46,7 +49,10 @@ impl Process {
 pub fn died_there(status: ExitStatus, point: &str, said: &str) -> Result<()> {
     let name = point.split(':').next().unwrap_or_default();
     let killed = process::killed_by(status) == Some(libc::SIGKILL);
-    ensure!(killed && said.contains(&format!("crash point {name}: ")), "ended with {status}, not at {point}: {said}");
+    ensure!(
+        killed && said.contains(&format!("crash point {name}: ")),
+        "ended with {status}, not at {point}: {said}"
+    );
     Ok(())
 }
 

@@ -25,11 +25,17 @@ impl Disk {
     /// # Errors
     /// This needs root, a loop device and `mkfs.ext4`.
     pub fn new(data_dir: &Path, bytes: u64) -> Result<Self> {
-        let (image, mounted) = (data_dir.with_extension("image"), data_dir.with_extension("disk"));
+        let image = data_dir.with_extension("image");
+        let mounted = data_dir.with_extension("disk");
         File::create(&image)?.set_len(bytes)?;
         fs::create_dir_all(&mounted)?;
-        files::sh("mkfs.ext4 -q -m 0 \"$1\" && mount -o loop \"$1\" \"$2\"", &[&image, &mounted])
-            .context("cannot make a small disk: it takes root, loop devices and mkfs.ext4 (e2fsprogs)")?;
+        files::sh(
+            "mkfs.ext4 -q -m 0 \"$1\" && mount -o loop \"$1\" \"$2\"",
+            &[&image, &mounted],
+        )
+        .context(
+            "cannot make a small disk: it takes root, loop devices and mkfs.ext4 (e2fsprogs)",
+        )?;
         let disk = Self { mounted };
         fs::create_dir(disk.mounted.join("data"))?;
         symlink(disk.mounted.join("data"), data_dir)?;
@@ -41,7 +47,10 @@ impl Disk {
     /// # Errors
     /// The disk fails.
     pub fn fill(&self) -> Result<()> {
-        let file = File::options().create(true).append(true).open(self.mounted.join(BALLAST))?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.mounted.join(BALLAST))?;
         let mut length = i64::try_from(file.metadata()?.len())?;
         // Begins with large steps and ends when not even a single block is free.
         for shift in (12..28).rev() {
@@ -89,7 +98,9 @@ impl Frozen {
     /// It cannot be frozen.
     pub fn new(mounted: &Path) -> Result<Self> {
         files::sh("fsfreeze --freeze \"$1\"", &[mounted])?;
-        Ok(Self { mounted: mounted.into() })
+        Ok(Self {
+            mounted: mounted.into(),
+        })
     }
 }
 

@@ -52,8 +52,17 @@ pub fn noise(seed: u64, length: usize) -> Vec<u8> {
 /// `dd` cannot be started.
 pub fn start_writer(path: &Path) -> Result<Child> {
     let mut dd = Command::new("dd");
-    dd.args(["bs=1M", "iflag=fullblock", "conv=fsync", &format!("of={}", path.display())]).env("LC_ALL", "C");
-    dd.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().context("dd")
+    dd.args([
+        "bs=1M",
+        "iflag=fullblock",
+        "conv=fsync",
+        &format!("of={}", path.display()),
+    ])
+    .env("LC_ALL", "C");
+    dd.stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .context("dd")
 }
 
 /// Writes `length` bytes of noise to a new file, closes it, and returns the SHA-256 of its content.
@@ -84,7 +93,11 @@ pub fn write_noise(path: &Path, seed: u64, length: u64) -> Result<String> {
 pub fn close(file: File) -> std::io::Result<()> {
     use std::os::fd::IntoRawFd;
     // SAFETY: the file descriptor was released by the File, so it is open and is closed exactly once.
-    if unsafe { libc::close(file.into_raw_fd()) } == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    if unsafe { libc::close(file.into_raw_fd()) } == 0 {
+        Ok(())
+    } else {
+        Err(std::io::Error::last_os_error())
+    }
 }
 
 /// Creates or replaces a file, and checks the result of close(2).
@@ -129,7 +142,10 @@ fn hex(bytes: &[u8]) -> String {
 /// # Errors
 /// The program cannot be started or fails. The error contains its output.
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
-    let output = Command::new(program).args(args).output().with_context(|| program.to_owned())?;
+    let output = Command::new(program)
+        .args(args)
+        .output()
+        .with_context(|| program.to_owned())?;
     ensure!(
         output.status.success(),
         "{program} {args:?}: {}\n{}{}",
@@ -146,7 +162,10 @@ pub fn run(program: &str, args: &[&str]) -> Result<String> {
 /// As [`run`].
 pub fn sh(script: &str, args: &[&Path]) -> Result<String> {
     let mut all = vec!["-c", script, "sh"];
-    let texts: Vec<_> = args.iter().map(|path| path.to_str().context("path is UTF-8")).collect::<Result<_>>()?;
+    let texts: Vec<_> = args
+        .iter()
+        .map(|path| path.to_str().context("path is UTF-8"))
+        .collect::<Result<_>>()?;
     all.extend(texts);
     run("sh", &all)
 }
@@ -156,7 +175,11 @@ pub fn sh(script: &str, args: &[&Path]) -> Result<String> {
 /// # Errors
 /// The trees differ. The error contains the first differences.
 pub fn same_tree(one: &Path, other: &Path) -> Result<()> {
-    let output = Command::new("diff").args(["-r", "-q", "--no-dereference"]).arg(one).arg(other).output()?;
+    let output = Command::new("diff")
+        .args(["-r", "-q", "--no-dereference"])
+        .arg(one)
+        .arg(other)
+        .output()?;
     ensure!(
         output.status.success(),
         "trees differ: {}{}",
@@ -172,12 +195,27 @@ pub fn same_tree(one: &Path, other: &Path) -> Result<()> {
 /// The trees differ. The error contains the lines.
 pub fn same_attributes(one: &Path, other: &Path, format: &str, except: &str) -> Result<()> {
     let list = |root: &Path| -> Result<BTreeSet<String>> {
-        let text = sh("cd \"$1\" && find . -printf \"$2\"", &[root, Path::new(format)])?;
-        Ok(text.lines().filter(|line| except.is_empty() || !line.contains(except)).map(str::to_owned).collect())
+        let text = sh(
+            "cd \"$1\" && find . -printf \"$2\"",
+            &[root, Path::new(format)],
+        )?;
+        Ok(text
+            .lines()
+            .filter(|line| except.is_empty() || !line.contains(except))
+            .map(str::to_owned)
+            .collect())
     };
-    let (one, other) = (list(one)?, list(other)?);
-    let only = |a: &BTreeSet<String>, b: &BTreeSet<String>| a.difference(b).take(5).cloned().collect::<Vec<_>>();
-    ensure!(one == other, "attributes differ: {:#?} against {:#?}", only(&one, &other), only(&other, &one));
+    let one = list(one)?;
+    let other = list(other)?;
+    let only = |a: &BTreeSet<String>, b: &BTreeSet<String>| {
+        a.difference(b).take(5).cloned().collect::<Vec<_>>()
+    };
+    ensure!(
+        one == other,
+        "attributes differ: {:#?} against {:#?}",
+        only(&one, &other),
+        only(&other, &one)
+    );
     Ok(())
 }
 
@@ -186,12 +224,17 @@ pub fn same_attributes(one: &Path, other: &Path, format: &str, except: &str) -> 
 /// # Errors
 /// Those of the file system.
 pub fn names(dir: &Path) -> std::io::Result<Vec<std::ffi::OsString>> {
-    let mut names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<std::io::Result<Vec<_>>>()?;
+    let mut names = fs::read_dir(dir)?
+        .map(|entry| Ok(entry?.file_name()))
+        .collect::<std::io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
 }
 
 /// The errno of a failed operation. Panics if the operation succeeded or failed without an errno.
 pub fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
-    result.expect_err("the operation must fail").raw_os_error().expect("an error of the system")
+    result
+        .expect_err("the operation must fail")
+        .raw_os_error()
+        .expect("an error of the system")
 }

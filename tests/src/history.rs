@@ -122,9 +122,20 @@ pub struct Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = |ns: Ns| if ns == Ns::MAX { f64::INFINITY } else { ns as f64 / 1e9 };
-        let (from, to) = (seconds(self.called), seconds(self.returned));
-        write!(f, "{from:>10.4} .. {to:>10.4} {} {:?} -> {:?}", self.client, self.call, self.answer)
+        let seconds = |ns: Ns| {
+            if ns == Ns::MAX {
+                f64::INFINITY
+            } else {
+                ns as f64 / 1e9
+            }
+        };
+        let from = seconds(self.called);
+        let to = seconds(self.returned);
+        write!(
+            f,
+            "{from:>10.4} .. {to:>10.4} {} {:?} -> {:?}",
+            self.client, self.call, self.answer
+        )
     }
 }
 
@@ -172,12 +183,19 @@ impl State {
                 let found = next.names.remove(name).is_some();
                 answered(if found { Answer::Done } else { Answer::Missing }).then_some(next)
             }
-            Call::Rename { from, to, no_replace, exchange } => {
-                let (source, target) = (self.names.get(from).copied(), self.names.get(to).copied());
+            Call::Rename {
+                from,
+                to,
+                no_replace,
+                exchange,
+            } => {
+                let source = self.names.get(from).copied();
+                let target = self.names.get(to).copied();
                 let right = match (source, target) {
                     (None, Some(_)) if *no_replace => {
-                        return (unknown || matches!(operation.answer, Answer::Missing | Answer::Exists))
-                            .then_some(next);
+                        return (unknown
+                            || matches!(operation.answer, Answer::Missing | Answer::Exists))
+                        .then_some(next);
                     }
                     (None, _) => Answer::Missing,
                     (Some(_), None) if *exchange => Answer::Missing,
@@ -203,7 +221,10 @@ impl State {
             Call::List => match &operation.answer {
                 Answer::Names(names) => {
                     let fits = names.len() == self.names.len()
-                        && names.iter().zip(&self.names).all(|((a, found), (b, ino))| a == b && same(*ino, *found));
+                        && names
+                            .iter()
+                            .zip(&self.names)
+                            .all(|((a, found), (b, ino))| a == b && same(*ino, *found));
                     fits.then_some(next)
                 }
                 _ => None,
@@ -235,14 +256,27 @@ const TRIED_MAX: usize = 300_000;
 /// 0, a directory is initially empty.
 #[must_use]
 pub fn check(mut operations: Vec<Operation>) -> Verdict {
-    operations
-        .retain(|o| o.answer != Answer::Unknown || !matches!(o.call, Call::Read | Call::Lookup { .. } | Call::List));
-    for operation in operations.iter_mut().filter(|o| o.answer == Answer::Unknown) {
+    operations.retain(|o| {
+        o.answer != Answer::Unknown
+            || !matches!(o.call, Call::Read | Call::Lookup { .. } | Call::List)
+    });
+    for operation in operations
+        .iter_mut()
+        .filter(|o| o.answer == Answer::Unknown)
+    {
         operation.returned = Ns::MAX;
     }
     operations.sort_by_key(|operation| (operation.called, operation.returned));
-    let definite = operations.iter().filter(|operation| operation.returned != Ns::MAX).count();
-    let mut search = Search { operations: &operations, tried: HashSet::new(), best: 0, stuck: String::new() };
+    let definite = operations
+        .iter()
+        .filter(|operation| operation.returned != Ns::MAX)
+        .count();
+    let mut search = Search {
+        operations: &operations,
+        tried: HashSet::new(),
+        best: 0,
+        stuck: String::new(),
+    };
     let done = vec![0_u64; operations.len().div_ceil(64)];
     match search.explain(done, 0, &State::default(), definite) {
         Some(true) => Verdict::Linearizable,
@@ -263,7 +297,13 @@ fn is_set(bits: &[u64], at: usize) -> bool {
 }
 
 impl Search<'_> {
-    fn explain(&mut self, done: Vec<u64>, first: usize, state: &State, left: usize) -> Option<bool> {
+    fn explain(
+        &mut self,
+        done: Vec<u64>,
+        first: usize,
+        state: &State,
+        left: usize,
+    ) -> Option<bool> {
         // An explicit stack instead of recursion, because histories are longer than the stack of a thread allows.
         let mut stack = vec![(done, first, state.clone(), left)];
         while let Some((done, mut first, state, left)) = stack.pop() {
@@ -310,7 +350,9 @@ impl Search<'_> {
         let mut any = false;
         for at in &candidates {
             let operation = &self.operations[*at];
-            let Some(next) = state.after(operation) else { continue };
+            let Some(next) = state.after(operation) else {
+                continue;
+            };
             let is_definite = operation.returned != Ns::MAX;
             any |= is_definite;
             let mut done = done.to_vec();
@@ -319,8 +361,14 @@ impl Search<'_> {
         }
         if !any && explained >= self.best {
             self.best = explained;
-            let lines: Vec<_> = candidates.iter().map(|at| self.operations[*at].to_string()).collect();
-            self.stuck = format!("in state {state:?} none of these can be next:\n  {}", lines.join("\n  "));
+            let lines: Vec<_> = candidates
+                .iter()
+                .map(|at| self.operations[*at].to_string())
+                .collect();
+            self.stuck = format!(
+                "in state {state:?} none of these can be next:\n  {}",
+                lines.join("\n  ")
+            );
         }
     }
 }
@@ -354,42 +402,87 @@ mod tests {
     use super::*;
 
     fn operation(called: Ns, returned: Ns, call: Call, answer: Answer) -> Operation {
-        Operation { object: Object::Register(0), call, called, returned, answer, client: "c".into() }
+        Operation {
+            object: Object::Register(0),
+            call,
+            called,
+            returned,
+            answer,
+            client: "c".into(),
+        }
     }
 
     #[test]
     fn orders_are_found_or_refuted() {
         let write = |from, to, value, answer| operation(from, to, Call::Write { value }, answer);
         let read = |from, to, value| operation(from, to, Call::Read, Answer::Value(value));
-        let good = vec![write(0, 10, 1, Answer::Done), read(5, 6, 0), read(7, 8, 1), read(11, 12, 1)];
+        let good = vec![
+            write(0, 10, 1, Answer::Done),
+            read(5, 6, 0),
+            read(7, 8, 1),
+            read(11, 12, 1),
+        ];
         assert_eq!(check(good), Verdict::Linearizable);
         let stale = vec![write(0, 10, 1, Answer::Done), read(11, 12, 0)];
         assert!(matches!(check(stale), Verdict::Violated(_)));
         let back = vec![write(0, 10, 1, Answer::Done), read(2, 3, 1), read(4, 5, 0)];
         assert!(matches!(check(back), Verdict::Violated(_)));
-        let late = vec![write(0, 1, 1, Answer::Unknown), write(2, 3, 2, Answer::Done), read(4, 5, 2), read(6, 7, 1)];
-        assert_eq!(check(late), Verdict::Linearizable, "what is unknown may come late");
+        let late = vec![
+            write(0, 1, 1, Answer::Unknown),
+            write(2, 3, 2, Answer::Done),
+            read(4, 5, 2),
+            read(6, 7, 1),
+        ];
+        assert_eq!(
+            check(late),
+            Verdict::Linearizable,
+            "what is unknown may come late"
+        );
     }
 
     #[test]
     fn one_of_two_links_to_a_name_wins() {
-        let link = |called, returned, ino, answer| operation(called, returned, Call::Link { name: 1, ino }, answer);
+        let link = |called, returned, ino, answer| {
+            operation(called, returned, Call::Link { name: 1, ino }, answer)
+        };
         let lookup = |at, ino| operation(at, at + 1, Call::Lookup { name: 1 }, Answer::Found(ino));
-        let one = vec![link(0, 10, 7, Answer::Done), link(0, 10, 8, Answer::Exists), lookup(11, 7)];
+        let one = vec![
+            link(0, 10, 7, Answer::Done),
+            link(0, 10, 8, Answer::Exists),
+            lookup(11, 7),
+        ];
         assert_eq!(check(one.clone()), Verdict::Linearizable);
         let both = vec![link(0, 10, 7, Answer::Done), link(0, 10, 8, Answer::Done)];
         assert!(matches!(check(both), Verdict::Violated(_)));
         let loser = [one, vec![lookup(13, 8)]].concat();
         assert!(matches!(check(loser), Verdict::Violated(_)));
-        let open = vec![link(0, 1, 7, Answer::Unknown), link(2, 3, 8, Answer::Exists), lookup(4, 7)];
-        assert_eq!(check(open), Verdict::Linearizable, "what is unknown may have happened");
+        let open = vec![
+            link(0, 1, 7, Answer::Unknown),
+            link(2, 3, 8, Answer::Exists),
+            lookup(4, 7),
+        ];
+        assert_eq!(
+            check(open),
+            Verdict::Linearizable,
+            "what is unknown may have happened"
+        );
     }
 
     #[test]
     fn names_follow_the_rules_of_directories() {
         let put = |at, name, ino| operation(at, at + 1, Call::Put { name, ino }, Answer::Done);
         let rename = |at, from, to, answer| {
-            operation(at, at + 1, Call::Rename { from, to, no_replace: false, exchange: false }, answer)
+            operation(
+                at,
+                at + 1,
+                Call::Rename {
+                    from,
+                    to,
+                    no_replace: false,
+                    exchange: false,
+                },
+                answer,
+            )
         };
         let lookup = |at, name, answer| operation(at, at + 1, Call::Lookup { name }, answer);
         let good = vec![

@@ -19,14 +19,20 @@ pub struct Expectations {
 pub fn unexpected(log: &Path, expected: &Expectations) -> Vec<String> {
     let bytes = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
-    text.lines().filter(|line| is_unexpected(line, expected)).map(str::to_owned).collect()
+    text.lines()
+        .filter(|line| is_unexpected(line, expected))
+        .map(str::to_owned)
+        .collect()
 }
 
 fn is_unexpected(line: &str, expected: &Expectations) -> bool {
     if line.contains("panicked at") || line.contains("RUST_BACKTRACE") {
         return true;
     }
-    let level = line.split_whitespace().take(3).find(|word| matches!(*word, "WARN" | "ERROR"));
+    let level = line
+        .split_whitespace()
+        .take(3)
+        .find(|word| matches!(*word, "WARN" | "ERROR"));
     let bad = match level {
         Some("WARN") => !expected.warnings,
         Some(_) => true,
@@ -51,14 +57,41 @@ mod tests {
     #[test]
     fn finds_what_a_clean_run_must_not_say() {
         let strict = Expectations::default();
-        assert!(is_unexpected("2026-01-01T00:00:00Z  WARN dfs_meta: odd", &strict));
-        assert!(is_unexpected("2026-01-01T00:00:00Z ERROR dfs_meta: bad", &strict));
-        assert!(is_unexpected("thread 'main' panicked at src/main.rs:1", &strict));
-        assert!(!is_unexpected("2026-01-01T00:00:00Z  INFO dfs_meta: no WARN here", &strict));
-        assert!(!is_unexpected("2026-01-01T00:00:00Z ERROR dfs_meta: the disk has not answered for 2.4s", &strict));
-        let faults = Expectations { warnings: true, lines: vec!["disk full".into()] };
-        assert!(!is_unexpected("2026-01-01T00:00:00Z  WARN dfs_meta: odd", &faults));
-        assert!(is_unexpected("2026-01-01T00:00:00Z ERROR dfs_meta: bad", &faults));
-        assert!(!is_unexpected("2026-01-01T00:00:00Z ERROR dfs_meta: disk full", &faults));
+        assert!(is_unexpected(
+            "2026-01-01T00:00:00Z  WARN dfs_meta: odd",
+            &strict
+        ));
+        assert!(is_unexpected(
+            "2026-01-01T00:00:00Z ERROR dfs_meta: bad",
+            &strict
+        ));
+        assert!(is_unexpected(
+            "thread 'main' panicked at src/main.rs:1",
+            &strict
+        ));
+        assert!(!is_unexpected(
+            "2026-01-01T00:00:00Z  INFO dfs_meta: no WARN here",
+            &strict
+        ));
+        assert!(!is_unexpected(
+            "2026-01-01T00:00:00Z ERROR dfs_meta: the disk has not answered for 2.4s",
+            &strict
+        ));
+        let faults = Expectations {
+            warnings: true,
+            lines: vec!["disk full".into()],
+        };
+        assert!(!is_unexpected(
+            "2026-01-01T00:00:00Z  WARN dfs_meta: odd",
+            &faults
+        ));
+        assert!(is_unexpected(
+            "2026-01-01T00:00:00Z ERROR dfs_meta: bad",
+            &faults
+        ));
+        assert!(!is_unexpected(
+            "2026-01-01T00:00:00Z ERROR dfs_meta: disk full",
+            &faults
+        ));
     }
 }

@@ -41,9 +41,16 @@ impl Mount {
             args.extend(["-o".to_owned(), options.to_owned()]);
         }
         args.extend(more.iter().map(|&arg| arg.to_owned()));
-        let name = path.file_name().map_or_else(|| "mount".into(), |name| name.to_string_lossy().into_owned());
-        let process = Process::new(&name, bins::path("mount.dfs")?, args, Vec::new(), log).on(namespace);
-        let mut mount = Self { process, path: path.to_owned() };
+        let name = path.file_name().map_or_else(
+            || "mount".into(),
+            |name| name.to_string_lossy().into_owned(),
+        );
+        let process =
+            Process::new(&name, bins::path("mount.dfs")?, args, Vec::new(), log).on(namespace);
+        let mut mount = Self {
+            process,
+            path: path.to_owned(),
+        };
         mount.start_again()?;
         Ok(mount)
     }
@@ -67,14 +74,18 @@ impl Mount {
     /// The mount does not come up in time.
     pub fn start_again(&mut self) -> Result<()> {
         self.process.start()?;
-        let (process, path) = (&mut self.process, &self.path);
+        let process = &mut self.process;
+        let path = &self.path;
         let mut ended = None;
         wait::until("mount answers", || {
             ended = process.ended();
             ended.is_some() || (is_mounted(path) && answers(path))
         })?;
         match ended {
-            Some(status) => bail!("mount.dfs ended with {status}: {}", crate::logs::tail(self.process.log(), 20)),
+            Some(status) => bail!(
+                "mount.dfs ended with {status}: {}",
+                crate::logs::tail(self.process.log(), 20)
+            ),
             None => Ok(()),
         }
     }
@@ -107,7 +118,8 @@ impl Mount {
     /// The process does not end cleanly, or the mount point is still in use.
     pub fn stop(&mut self) -> Result<()> {
         self.process.stop()?;
-        wait::until("mount point is free", || !is_mounted(&self.path)).with_context(|| self.path.display().to_string())
+        wait::until("mount point is free", || !is_mounted(&self.path))
+            .with_context(|| self.path.display().to_string())
     }
 
     /// Kills the process with SIGKILL, like a crash, and detaches the mount point.
@@ -147,19 +159,28 @@ pub fn is_mounted(path: &Path) -> bool {
     // Spaces are written in octal there.
     let wanted = path.display().to_string().replace(' ', "\\040");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    table.lines().any(|line| line.split(' ').nth(4) == Some(&wanted))
+    table
+        .lines()
+        .any(|line| line.split(' ').nth(4) == Some(&wanted))
 }
 
 /// Whether the mount answers a stat of its root. Uses a separate process, so that a hanging mount does not block the
 /// test.
 fn answers(path: &Path) -> bool {
     let mut stat = Command::new("timeout");
-    stat.args(["2", "stat"]).arg(path).stdout(Stdio::null()).stderr(Stdio::null());
+    stat.args(["2", "stat"])
+        .arg(path)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     stat.status().is_ok_and(|status| status.success())
 }
 
 pub(crate) fn detach(path: &Path) {
     let mut umount = Command::new("umount");
-    umount.arg("-l").arg(path).stdout(Stdio::null()).stderr(Stdio::null());
+    umount
+        .arg("-l")
+        .arg(path)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let _ = umount.status();
 }

@@ -59,12 +59,23 @@ fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
     if let Some(namespace) = namespace {
         command.args(["-n", namespace]);
     }
-    command.args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+        .args(["-batch", "-"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().context("cannot run ip: install iproute2")?;
-    child.stdin.take().context("a pipe")?.write_all(script.as_bytes())?;
+    child
+        .stdin
+        .take()
+        .context("a pipe")?
+        .write_all(script.as_bytes())?;
     let output = child.wait_with_output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "ip (namespace {namespace:?}) fails; it needs root: {said}\n{script}");
+    ensure!(
+        output.status.success(),
+        "ip (namespace {namespace:?}) fails; it needs root: {said}\n{script}"
+    );
     Ok(())
 }
 
@@ -75,11 +86,17 @@ impl Network {
     /// The process is not root, or `ip` is missing.
     pub fn new(names: &[String]) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        ensure!(names.len() < usize::from(HUB_NUMBER), "at most {HUB_NUMBER} machines");
+        ensure!(
+            names.len() < usize::from(HUB_NUMBER),
+            "at most {HUB_NUMBER} machines"
+        );
         remove_left_over();
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("{PREFIX}{}-{count}-", std::process::id());
-        let network = Self { prefix, hosts: names.to_vec() };
+        let network = Self {
+            prefix,
+            hosts: names.to_vec(),
+        };
         network.add_hub()?;
         for name in names {
             network.add_host(name)?;
@@ -105,7 +122,8 @@ impl Network {
     }
 
     fn add_host(&self, name: &str) -> Result<()> {
-        let (space, number) = (self.space(name), self.number(name)?);
+        let space = self.space(name);
+        let number = self.number(name)?;
         ip(None, &format!("netns add {space}\n"))?;
         ip(
             Some(&self.space(HUB)),
@@ -116,7 +134,10 @@ impl Network {
             ),
         )?;
         let address = address(number);
-        ip(Some(&space), &format!("addr add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"))
+        ip(
+            Some(&space),
+            &format!("addr add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"),
+        )
     }
 
     fn space(&self, name: &str) -> String {
@@ -128,7 +149,9 @@ impl Network {
             return Ok(HUB_NUMBER);
         }
         let at = self.hosts.iter().position(|host| host == name);
-        Ok(u8::try_from(1 + at.with_context(|| format!("no machine {name}"))?)?)
+        Ok(u8::try_from(
+            1 + at.with_context(|| format!("no machine {name}"))?,
+        )?)
     }
 
     /// The file through which processes enter the namespace of the machine.
@@ -147,7 +170,11 @@ impl Network {
 
     fn neighbour(&self, other: &str, reachable: bool) -> Result<String> {
         let number = self.number(other)?;
-        let leads = if reachable { ethernet(number) } else { NOWHERE.to_owned() };
+        let leads = if reachable {
+            ethernet(number)
+        } else {
+            NOWHERE.to_owned()
+        };
         Ok(format!("{} lladdr {leads}", address(number)))
     }
 
@@ -155,8 +182,18 @@ impl Network {
     fn script(&self, name: &str, line: impl Fn(&str) -> Result<String>) -> Result<()> {
         let device = if name == HUB { "bridge" } else { "eth0" };
         let mut script = String::new();
-        for other in self.hosts.iter().map(String::as_str).chain([HUB]).filter(|other| *other != name) {
-            writeln!(script, "neigh replace {} dev {device} nud permanent", line(other)?)?;
+        for other in self
+            .hosts
+            .iter()
+            .map(String::as_str)
+            .chain([HUB])
+            .filter(|other| *other != name)
+        {
+            writeln!(
+                script,
+                "neigh replace {} dev {device} nud permanent",
+                line(other)?
+            )?;
         }
         ip(Some(&self.space(name)), &script)
     }
@@ -174,14 +211,27 @@ impl Network {
     /// # Errors
     /// There is no such machine, or `tc`, which comes with `ip`, is missing.
     pub fn slow_down(&self, host: &str, megabits: u32) -> Result<()> {
-        for (host, device) in [(host, "eth0".to_owned()), (HUB, format!("port{}", self.number(host)?))] {
+        for (host, device) in [
+            (host, "eth0".to_owned()),
+            (HUB, format!("port{}", self.number(host)?)),
+        ] {
             let space = self.space(host);
             // A packet of several segments would not fit into the token bucket.
             ip(Some(&space), &format!("link set {device} gso_max_segs 1\n"))?;
-            let rule = format!("qdisc replace dev {device} root tbf rate {megabits}mbit burst 64k latency 300ms");
+            let rule = format!(
+                "qdisc replace dev {device} root tbf rate {megabits}mbit burst 64k latency 300ms"
+            );
             let mut command = Command::new("tc");
-            let output = command.args(["-n", &space]).args(rule.split(' ')).output().context("cannot run tc")?;
-            ensure!(output.status.success(), "tc {rule}: {}", String::from_utf8_lossy(&output.stderr));
+            let output = command
+                .args(["-n", &space])
+                .args(rule.split(' '))
+                .output()
+                .context("cannot run tc")?;
+            ensure!(
+                output.status.success(),
+                "tc {rule}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
         Ok(())
     }
@@ -191,7 +241,9 @@ impl Network {
     /// # Errors
     /// As [`Network::send_to_all_but`].
     pub fn heal(&self) -> Result<()> {
-        self.hosts.iter().try_for_each(|host| self.send_to_all_but(host, &[]))
+        self.hosts
+            .iter()
+            .try_for_each(|host| self.send_to_all_but(host, &[]))
     }
 
     /// Cuts exactly these connections, each given as sender and receiver, and restores all others.
@@ -200,7 +252,11 @@ impl Network {
     /// There is no such machine.
     pub fn cut(&self, ways: &[(String, String)]) -> Result<()> {
         for host in &self.hosts {
-            let lost: Vec<&str> = ways.iter().filter(|(from, _)| from == host).map(|(_, to)| to.as_str()).collect();
+            let lost: Vec<&str> = ways
+                .iter()
+                .filter(|(from, _)| from == host)
+                .map(|(_, to)| to.as_str())
+                .collect();
             self.send_to_all_but(host, &lost)?;
         }
         Ok(())
@@ -240,7 +296,12 @@ impl Site {
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         // 4 million process ids, with a few clusters each, are spread over the 16 million addresses of 127.0.0.0/8.
         let number = std::process::id().wrapping_mul(4).wrapping_add(count) % 0x00ff_0000;
-        Self::Loopback(format!("127.{}.{}.{}", 1 + (number >> 16) % 254, (number >> 8) % 256, number % 256))
+        Self::Loopback(format!(
+            "127.{}.{}.{}",
+            1 + (number >> 16) % 254,
+            (number >> 8) % 256,
+            number % 256
+        ))
     }
 
     /// Address on which the process `name` listens on `port`.
@@ -252,7 +313,9 @@ impl Site {
         match self {
             Self::Loopback(address) => format!("{address}:{port}"),
             Self::Network(network) => {
-                let address = network.address(name).expect("machines are made for all processes");
+                let address = network
+                    .address(name)
+                    .expect("machines are made for all processes");
                 format!("{address}:{port}")
             }
         }
@@ -290,7 +353,9 @@ pub fn enter(command: &mut Command, namespace: &Path) -> Result<()> {
 fn remove_left_over() {
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let owner = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
+        let owner = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
         if owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
             remove(&name);
         }
@@ -299,7 +364,10 @@ fn remove_left_over() {
 
 fn remove(space: &str) {
     let mut command = Command::new("ip");
-    command.args(["netns", "del", space]).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .args(["netns", "del", space])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     // Errors are ignored. The next network tries again.
     let _ = command.status();
 }
@@ -319,7 +387,8 @@ mod tests {
     #[test]
     fn ways_are_those_that_are_cut() {
         let ways = |way| ways("a", &["a", "b"], way);
-        let (out, back) = (("a".to_owned(), "b".to_owned()), ("b".to_owned(), "a".to_owned()));
+        let out = ("a".to_owned(), "b".to_owned());
+        let back = ("b".to_owned(), "a".to_owned());
         assert_eq!(ways(Way::Outward), std::slice::from_ref(&out));
         assert_eq!(ways(Way::Inward), std::slice::from_ref(&back));
         assert_eq!(ways(Way::Both), [out, back]);

@@ -30,8 +30,22 @@ pub struct Process {
 impl Process {
     /// Describes a process without starting it.
     #[must_use]
-    pub fn new(name: &str, program: PathBuf, args: Vec<String>, env: Vec<(String, String)>, log: PathBuf) -> Self {
-        Self { name: name.to_owned(), program, args, env, log, namespace: None, child: None }
+    pub fn new(
+        name: &str,
+        program: PathBuf,
+        args: Vec<String>,
+        env: Vec<(String, String)>,
+        log: PathBuf,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            program,
+            args,
+            env,
+            log,
+            namespace: None,
+            child: None,
+        }
     }
 
     /// Runs the process on the machine of this namespace, see [`crate::network`].
@@ -70,7 +84,8 @@ impl Process {
     /// Sets or removes an environment variable for the next starts.
     pub fn set_env(&mut self, key: &str, value: Option<&str>) {
         self.env.retain(|(known, _)| known != key);
-        self.env.extend(value.map(|value| (key.to_owned(), value.to_owned())));
+        self.env
+            .extend(value.map(|value| (key.to_owned(), value.to_owned())));
     }
 
     /// Starts the process.
@@ -79,7 +94,10 @@ impl Process {
     /// The process is already running or cannot be executed.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log)?;
         let mut command = command(&self.program);
         if let Some(namespace) = &self.namespace {
             network::enter(&mut command, namespace)?;
@@ -101,19 +119,29 @@ impl Process {
     /// # Errors
     /// The process is not running.
     pub fn signal(&self, signal: i32) -> Result<()> {
-        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        let pid = self
+            .pid()
+            .with_context(|| format!("{} does not run", self.name))?;
         send(pid, signal)
     }
 
     /// Pids of the running children; empty if the process has ended.
     #[must_use]
     pub fn children(&self) -> Vec<u32> {
-        let Some(pid) = self.pid() else { return Vec::new() };
-        let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        let Some(pid) = self.pid() else {
+            return Vec::new();
+        };
+        let tasks = fs::read_dir(format!("/proc/{pid}/task"))
+            .into_iter()
+            .flatten()
+            .flatten();
         // A thread or the whole process may end in the meantime.
         let texts = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
         let words = texts.collect::<Vec<_>>().join(" ");
-        words.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+        words
+            .split_whitespace()
+            .filter_map(|pid| pid.parse().ok())
+            .collect()
     }
 
     /// Kills the process with SIGKILL and waits until it is gone.
@@ -121,7 +149,10 @@ impl Process {
     /// # Errors
     /// The process is not running.
     pub fn kill(&mut self) -> Result<()> {
-        let mut child = self.child.take().with_context(|| format!("{} does not run", self.name))?;
+        let mut child = self
+            .child
+            .take()
+            .with_context(|| format!("{} does not run", self.name))?;
         // SIGKILL also ends stopped processes.
         child.kill()?;
         child.wait()?;
@@ -135,18 +166,26 @@ impl Process {
     pub fn stop(&mut self) -> Result<()> {
         ensure!(self.child.is_some(), "{} does not run", self.name);
         // A process that was started a moment ago would still die of the signal.
-        wait::until("SIGTERM is handled", || self.ended().is_some() || self.handles(libc::SIGTERM))?;
+        wait::until("SIGTERM is handled", || {
+            self.ended().is_some() || self.handles(libc::SIGTERM)
+        })?;
         if self.ended().is_none() {
             self.signal(libc::SIGTERM)?;
         }
         let status = self.exit_within(STOP_LIMIT)?;
-        ensure!(status.success(), "{} ended with {status} after SIGTERM", self.name);
+        ensure!(
+            status.success(),
+            "{} ended with {status} after SIGTERM",
+            self.name
+        );
         Ok(())
     }
 
     /// Whether the process has a handler for `signal`.
     fn handles(&self, signal: i32) -> bool {
-        let caught = self.status("SigCgt:").and_then(|mask| Ok(u64::from_str_radix(&mask, 16)?));
+        let caught = self
+            .status("SigCgt:")
+            .and_then(|mask| Ok(u64::from_str_radix(&mask, 16)?));
         caught.is_ok_and(|mask| mask & (1 << (signal - 1)) != 0)
     }
 
@@ -163,7 +202,10 @@ impl Process {
     /// # Errors
     /// The process is not running, or does not end within `limit`. In the latter case it is killed.
     pub fn exit_within(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let mut child = self.child.take().with_context(|| format!("{} does not run", self.name))?;
+        let mut child = self
+            .child
+            .take()
+            .with_context(|| format!("{} does not run", self.name))?;
         let ended = wait::some_within("end of process", limit, || child.try_wait().ok().flatten());
         match ended {
             Ok(status) => Ok(status),
@@ -177,7 +219,9 @@ impl Process {
 
     /// The exit status, if the process ended without being asked to.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().and_then(|child| child.try_wait().ok().flatten())
+        self.child
+            .as_mut()
+            .and_then(|child| child.try_wait().ok().flatten())
     }
 
     /// Peak resident memory since the start, in bytes.
@@ -185,15 +229,24 @@ impl Process {
     /// # Errors
     /// The process is not running.
     pub fn peak_memory(&self) -> Result<u64> {
-        let kib: u64 = self.status("VmHWM:")?.trim_end_matches("kB").trim().parse()?;
+        let kib: u64 = self
+            .status("VmHWM:")?
+            .trim_end_matches("kB")
+            .trim()
+            .parse()?;
         Ok(kib * 1024)
     }
 
     /// A value from /proc/PID/status, see proc_pid_status(5).
     fn status(&self, name: &str) -> Result<String> {
-        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        let pid = self
+            .pid()
+            .with_context(|| format!("{} does not run", self.name))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let value = status.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("no {name}"))?;
+        let value = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .with_context(|| format!("no {name}"))?;
         Ok(value.trim().to_owned())
     }
 }
@@ -213,7 +266,10 @@ impl Drop for Process {
 pub fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     for (key, _) in std::env::vars_os() {
-        if key.to_str().is_some_and(|key| key.starts_with("DFS_") || key == "RUST_LOG") {
+        if key
+            .to_str()
+            .is_some_and(|key| key.starts_with("DFS_") || key == "RUST_LOG")
+        {
             command.env_remove(key);
         }
     }
@@ -229,7 +285,11 @@ pub fn send(pid: u32, signal: i32) -> Result<()> {
     let pid = i32::try_from(pid)?;
     // SAFETY: kill takes two numbers and accesses no memory of this process.
     let done = unsafe { libc::kill(pid, signal) };
-    ensure!(done == 0, "signal {signal} to {pid}: {}", std::io::Error::last_os_error());
+    ensure!(
+        done == 0,
+        "signal {signal} to {pid}: {}",
+        std::io::Error::last_os_error()
+    );
     Ok(())
 }
 

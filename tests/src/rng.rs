@@ -15,7 +15,10 @@ impl Rng {
     }
 
     /// A random number.
-    #[expect(clippy::should_implement_trait, reason = "it never ends, and an Option would be in the way")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "it never ends, and an Option would be in the way"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -47,6 +50,10 @@ impl Rng {
     /// Usually near `typical`, occasionally many times as long.
     pub fn delay(&mut self, typical: u64) -> u64 {
         let base = typical / 2 + self.below(typical.max(1));
-        if self.once_in(64) { base * (2 + self.below(20)) } else { base }
+        if self.once_in(64) {
+            base * (2 + self.below(20))
+        } else {
+            base
+        }
     }
 }

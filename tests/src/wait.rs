@@ -49,7 +49,11 @@ pub fn within(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) 
 ///
 /// # Errors
 /// There is no answer within `limit`. The error names `what`.
-pub fn some_within<T>(what: &str, limit: Duration, mut question: impl FnMut() -> Option<T>) -> Result<T> {
+pub fn some_within<T>(
+    what: &str,
+    limit: Duration,
+    mut question: impl FnMut() -> Option<T>,
+) -> Result<T> {
     let end = Instant::now() + limit;
     loop {
         if let Some(answer) = question() {

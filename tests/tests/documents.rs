@@ -18,7 +18,8 @@ fn document(name: &str) -> PathBuf {
 
 /// Files below a directory whose name ends in `extension`.
 fn files_below(dir: PathBuf, extension: &str) -> Result<Vec<PathBuf>> {
-    let (mut found, mut dirs) = (Vec::new(), vec![dir]);
+    let mut found = Vec::new();
+    let mut dirs = vec![dir];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -44,7 +45,12 @@ fn cluster_tests() -> Result<BTreeSet<String>> {
         while let Some(line) = lines.next() {
             if line.trim() == "#[test]" {
                 let signature = lines.next().context("a test has a function")?;
-                let name = signature.trim().trim_start_matches("fn ").split('(').next().context("a name")?;
+                let name = signature
+                    .trim()
+                    .trim_start_matches("fn ")
+                    .split('(')
+                    .next()
+                    .context("a name")?;
                 tests.insert(format!("{module}::{name}"));
             }
         }
@@ -62,8 +68,12 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
     let items: Vec<&str> = promises.split("\n- ").skip(1).collect();
     ensure!(items.len() > 100, "only {} items", items.len());
     for item in items {
-        let comment = item.split_once("<!-- tests: ").and_then(|(_, rest)| rest.split_once(" -->"));
-        let named: Vec<&str> = comment.map(|(names, _)| names.split_whitespace().collect()).unwrap_or_default();
+        let comment = item
+            .split_once("<!-- tests: ")
+            .and_then(|(_, rest)| rest.split_once(" -->"));
+        let named: Vec<&str> = comment
+            .map(|(names, _)| names.split_whitespace().collect())
+            .unwrap_or_default();
         ensure!(!named.is_empty(), "no test is named: {item}");
         for name in named {
             ensure!(tests.contains(name), "there is no test {name}: {item}");
@@ -75,13 +85,19 @@ fn every_item_of_the_semantics_names_a_test() -> Result<()> {
 #[test]
 fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("dfs-fuse/src/fuse.rs"))?;
-    let (_, answered) = text.split_once("impl Filesystem for Adapter").context("the operations")?;
-    let answered = answered.lines().filter_map(|line| line.strip_prefix("    fn "));
+    let (_, answered) = text
+        .split_once("impl Filesystem for Adapter")
+        .context("the operations")?;
+    let answered = answered
+        .lines()
+        .filter_map(|line| line.strip_prefix("    fn "));
     let answered: BTreeSet<_> = answered.filter_map(|line| line.split('(').next()).collect();
     ensure!(answered.len() > 30, "only {answered:?}");
     for operation in answered {
-        let path = bins::repository().join(format!("tests/tests/cluster/operations/{operation}.rs"));
-        let tests = fs::read_to_string(&path).with_context(|| format!("{} is missing", path.display()))?;
+        let path =
+            bins::repository().join(format!("tests/tests/cluster/operations/{operation}.rs"));
+        let tests =
+            fs::read_to_string(&path).with_context(|| format!("{} is missing", path.display()))?;
         ensure!(tests.contains("#[test]"), "{operation} has no test");
     }
     Ok(())
@@ -89,18 +105,32 @@ fn every_operation_of_the_protocol_has_a_file_of_tests() -> Result<()> {
 
 /// The text in backquotes in the first column of the table below `headline`.
 fn first_column(text: &str, headline: &str) -> Result<BTreeSet<String>> {
-    let (_, section) = text.split_once(headline).with_context(|| format!("no section {headline}"))?;
-    let rows = section.lines().skip_while(|line| !line.starts_with('|')).take_while(|line| line.starts_with('|'));
+    let (_, section) = text
+        .split_once(headline)
+        .with_context(|| format!("no section {headline}"))?;
+    let rows = section
+        .lines()
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
-    Ok(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect())
+    Ok(cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .map(str::to_owned)
+        .collect())
 }
 
 #[test]
 fn every_kind_of_event_is_explained() -> Result<()> {
     let text = fs::read_to_string(document("operations/monitoring.md"))?;
-    let kinds: BTreeSet<String> = dfs_meta::fsm::Fact::KINDS.iter().map(|kind| (*kind).to_owned()).collect();
+    let kinds: BTreeSet<String> = dfs_meta::fsm::Fact::KINDS
+        .iter()
+        .map(|kind| (*kind).to_owned())
+        .collect();
     let explained = first_column(&text, "## Events")?;
-    ensure!(explained == kinds, "explained: {explained:?}, kinds: {kinds:?}");
+    ensure!(
+        explained == kinds,
+        "explained: {explained:?}, kinds: {kinds:?}"
+    );
     Ok(())
 }
 
@@ -114,16 +144,29 @@ fn rows(command: &Command, path: &str, table: &mut Vec<String>, inherited: &[Str
     for arg in &own {
         table.push(row(path, arg));
     }
-    let known: Vec<String> = inherited.iter().cloned().chain(own.iter().map(|arg| arg.get_id().to_string())).collect();
-    for verb in command.get_subcommands().filter(|verb| verb.get_name() != "help") {
+    let known: Vec<String> = inherited
+        .iter()
+        .cloned()
+        .chain(own.iter().map(|arg| arg.get_id().to_string()))
+        .collect();
+    for verb in command
+        .get_subcommands()
+        .filter(|verb| verb.get_name() != "help")
+    {
         let path = format!("{path}{} ", verb.get_name());
         rows(verb, &path, table, &known);
     }
 }
 
 fn row(path: &str, arg: &Arg) -> String {
-    let takes_value = !matches!(arg.get_action(), ArgAction::SetTrue | ArgAction::Count | ArgAction::SetFalse);
-    let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
+    let takes_value = !matches!(
+        arg.get_action(),
+        ArgAction::SetTrue | ArgAction::Count | ArgAction::SetFalse
+    );
+    let value = arg
+        .get_value_names()
+        .and_then(|names| names.first())
+        .map(ToString::to_string);
     let value = value.unwrap_or_else(|| arg.get_id().to_string().to_uppercase());
     let mut option = match (arg.get_long(), arg.get_short()) {
         (Some(long), Some(short)) => format!("-{short}, --{long}"),
@@ -134,15 +177,26 @@ fn row(path: &str, arg: &Arg) -> String {
     if takes_value {
         option = format!("{option} {value}").trim().to_owned();
     }
-    let env = arg.get_env().map_or_else(|| "-".into(), |env| format!("`{}`", env.to_string_lossy()));
-    let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    let env = arg
+        .get_env()
+        .map_or_else(|| "-".into(), |env| format!("`{}`", env.to_string_lossy()));
+    let defaults: Vec<_> = arg
+        .get_default_values()
+        .iter()
+        .map(|value| value.to_string_lossy())
+        .collect();
     let default = match defaults.join(",") {
         _ if !takes_value => "off".to_owned(),
         text if !text.is_empty() => format!("`{text}`"),
         _ if arg.is_required_set() => "required".to_owned(),
         _ => "-".to_owned(),
     };
-    let help = arg.get_help().map(ToString::to_string).unwrap_or_default().replace('\n', " ").replace('|', "\\|");
+    let help = arg
+        .get_help()
+        .map(ToString::to_string)
+        .unwrap_or_default()
+        .replace('\n', " ")
+        .replace('|', "\\|");
     format!("| `{path}{option}` | {env} | {default} | {help} |")
 }
 
@@ -150,19 +204,28 @@ fn row(path: &str, arg: &Arg) -> String {
 /// instead.
 fn check(program: &str, mut command: Command) -> Result<()> {
     command.build();
-    let mut table = vec!["| option | environment | default | meaning |".into(), "|---|---|---|---|".into()];
+    let mut table = vec![
+        "| option | environment | default | meaning |".into(),
+        "|---|---|---|---|".into(),
+    ];
     rows(&command, "", &mut table, &[]);
     let wanted = table.join("\n");
     let path = document("configuration.md");
     let text = fs::read_to_string(&path)?;
-    let (begin, end) = (format!("<!-- {program}:begin -->\n"), format!("\n<!-- {program}:end -->"));
-    let (head, rest) = text.split_once(&begin).with_context(|| format!("no section of {program}"))?;
-    let (found, tail) = rest.split_once(&end).with_context(|| format!("no end of the section of {program}"))?;
+    let begin = format!("<!-- {program}:begin -->\n");
+    let end = format!("\n<!-- {program}:end -->");
+    let (head, rest) = text
+        .split_once(&begin)
+        .with_context(|| format!("no section of {program}"))?;
+    let (found, tail) = rest
+        .split_once(&end)
+        .with_context(|| format!("no end of the section of {program}"))?;
     if std::env::var_os("DFS_UPDATE_DOCS").is_some() {
         fs::write(&path, format!("{head}{begin}{wanted}{end}{tail}"))?;
         return Ok(());
     }
-    let (known, documented): (BTreeSet<_>, BTreeSet<_>) = (wanted.lines().collect(), found.lines().collect());
+    let (known, documented): (BTreeSet<_>, BTreeSet<_>) =
+        (wanted.lines().collect(), found.lines().collect());
     let missing: Vec<_> = known.difference(&documented).collect();
     let stale: Vec<_> = documented.difference(&known).collect();
     ensure!(
@@ -195,13 +258,31 @@ fn every_relative_link_leads_to_a_file_with_the_function_that_it_names() -> Resu
             if target.is_empty() || target.contains("://") {
                 continue;
             }
-            let path = page.parent().context("a page has a directory")?.join(target);
-            ensure!(path.exists(), "{}: the link to {target} leads nowhere", page.display());
+            let path = page
+                .parent()
+                .context("a page has a directory")?
+                .join(target);
+            ensure!(
+                path.exists(),
+                "{}: the link to {target} leads nowhere",
+                page.display()
+            );
             if target.ends_with(".rs") {
-                let function = before.rsplit("[`").next().unwrap_or_default().trim_end_matches('`');
+                let function = before
+                    .rsplit("[`")
+                    .next()
+                    .unwrap_or_default()
+                    .trim_end_matches('`');
                 let code = fs::read_to_string(&path)?;
-                let is_there = code.split(&format!("fn {function}")).skip(1).any(|rest| rest.starts_with(['(', '<']));
-                ensure!(is_there, "{}: there is no function {function} in {target}", page.display());
+                let is_there = code
+                    .split(&format!("fn {function}"))
+                    .skip(1)
+                    .any(|rest| rest.starts_with(['(', '<']));
+                ensure!(
+                    is_there,
+                    "{}: there is no function {function} in {target}",
+                    page.display()
+                );
             }
         }
     }
@@ -216,7 +297,9 @@ fn quoted(cell: &str) -> Vec<&str> {
 #[test]
 fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
     let text = fs::read_to_string(document("crash-points.md"))?;
-    let (_, rest) = text.split_once("| crash point | test |\n").context("the table")?;
+    let (_, rest) = text
+        .split_once("| crash point | test |\n")
+        .context("the table")?;
     let (table, _) = rest.split_once("\n\n").context("the end of the table")?;
     let tests = cluster_tests()?;
     let known: BTreeSet<&str> = Point::ALL.iter().map(|point| point.name()).collect();
@@ -224,10 +307,17 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
     for row in table.lines().skip(1) {
         let cells: Vec<&str> = row.trim_matches('|').split(" | ").collect();
         ensure!(cells.len() == 6, "{} cells: {row}", cells.len());
-        let (points, shown) = (quoted(cells[4]), quoted(cells[5]));
-        ensure!(!points.is_empty() && !shown.is_empty(), "no crash point or no test: {row}");
+        let points = quoted(cells[4]);
+        let shown = quoted(cells[5]);
+        ensure!(
+            !points.is_empty() && !shown.is_empty(),
+            "no crash point or no test: {row}"
+        );
         for point in &points {
-            ensure!(known.contains(point), "there is no crash point {point}: {row}");
+            ensure!(
+                known.contains(point),
+                "there is no crash point {point}: {row}"
+            );
         }
         for test in shown {
             ensure!(tests.contains(test), "there is no test {test}: {row}");
@@ -235,7 +325,10 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
         named.extend(points);
     }
     let forgotten: Vec<_> = known.difference(&named).collect();
-    ensure!(forgotten.is_empty(), "crash points without a row: {forgotten:?}");
+    ensure!(
+        forgotten.is_empty(),
+        "crash points without a row: {forgotten:?}"
+    );
     Ok(())
 }
 
@@ -251,12 +344,22 @@ fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
         }
         Ok(all)
     };
-    let code = read(&["dfs-client/src", "dfs-fuse/src", "dfs-meta/src", "dfs-storage/src", "dfsctl/src"])?;
+    let code = read(&[
+        "dfs-client/src",
+        "dfs-fuse/src",
+        "dfs-meta/src",
+        "dfs-storage/src",
+        "dfsctl/src",
+    ])?;
     let tests = read(&["tests/tests/cluster"])?;
     for point in Point::ALL {
-        ensure!(code.contains(&format!("Point::{point:?}")), "{point:?} is nowhere in the code");
+        ensure!(
+            code.contains(&format!("Point::{point:?}")),
+            "{point:?} is nowhere in the code"
+        );
         let name = point.name();
-        let is_tested = tests.contains(&format!("\"{name}\"")) || tests.contains(&format!("\"{name}:"));
+        let is_tested =
+            tests.contains(&format!("\"{name}\"")) || tests.contains(&format!("\"{name}:"));
         ensure!(is_tested, "no test lets a process die at {name}");
     }
     Ok(())
@@ -265,7 +368,10 @@ fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
 #[test]
 fn the_port_table_is_the_one_of_the_code() -> Result<()> {
     let text = fs::read_to_string(document("configuration.md"))?;
-    for (program, port) in [("dfs-meta", dfs_common::ports::META), ("dfs-storage", dfs_common::ports::STORAGE)] {
+    for (program, port) in [
+        ("dfs-meta", dfs_common::ports::META),
+        ("dfs-storage", dfs_common::ports::STORAGE),
+    ] {
         let row = format!("| `{program}` | {port} |");
         ensure!(text.contains(&row), "no row {row:?} in the port table");
     }
@@ -275,35 +381,56 @@ fn the_port_table_is_the_one_of_the_code() -> Result<()> {
 /// Checks that `mount.dfs` accepts a command line as passed by mount(8).
 fn check_mount(source: &str, place: &str, options: &str) -> Result<mount_config::Args> {
     let line = ["mount.dfs", source, place, "-o", options];
-    mount_config::Args::parse_from_args(line.map(Into::into)).with_context(|| format!("{source} {place} {options}"))
+    mount_config::Args::parse_from_args(line.map(Into::into))
+        .with_context(|| format!("{source} {place} {options}"))
 }
 
 #[test]
 fn the_examples_of_mounts_are_understood() -> Result<()> {
     let example = |name: &str| fs::read_to_string(document("operations/examples").join(name));
     let fstab = example("fstab")?;
-    let lines: Vec<_> = fstab.lines().filter(|line| !line.starts_with('#')).collect();
+    let lines: Vec<_> = fstab
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .collect();
     ensure!(lines.len() == 3, "{lines:?}");
     for line in lines {
         let fields: Vec<_> = line.split_whitespace().collect();
         ensure!(fields.len() == 6 && fields[2] == "dfs", "{line}");
         let args = check_mount(fields[0], fields[1], fields[3])?;
-        ensure!(args.source() == fields[0] && args.mountpoint() == std::path::Path::new(fields[1]), "{line}");
+        ensure!(
+            args.source() == fields[0] && args.mountpoint() == std::path::Path::new(fields[1]),
+            "{line}"
+        );
     }
     let unit = example("mnt-dfs.mount")?;
     let value = |text: &str, key: &str| {
-        let found = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=').map(str::to_owned));
+        let found = text
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('=').map(str::to_owned));
         found.with_context(|| format!("no {key}"))
     };
     let place = value(&unit, "Where")?;
     check_mount(&value(&unit, "What")?, &place, &value(&unit, "Options")?)?;
-    ensure!(value(&unit, "Type")? == "dfs" && place == value(&example("mnt-dfs.automount")?, "Where")?);
+    ensure!(
+        value(&unit, "Type")? == "dfs" && place == value(&example("mnt-dfs.automount")?, "Where")?
+    );
     // The escaping rule of systemd-escape --path.
-    ensure!(place.trim_start_matches('/').replace('/', "-") == "mnt-dfs", "{place}");
+    ensure!(
+        place.trim_start_matches('/').replace('/', "-") == "mnt-dfs",
+        "{place}"
+    );
     let map = example("auto.dfs")?;
-    let line = map.lines().find(|line| !line.starts_with('#')).context("a line")?;
+    let line = map
+        .lines()
+        .find(|line| !line.starts_with('#'))
+        .context("a line")?;
     let fields: Vec<_> = line.split_whitespace().collect();
     let options = fields[1].strip_prefix("-fstype=dfs,").context("the type")?;
-    check_mount(&fields[2].replace('\\', "").replace('&', "moon"), "/dfs/moon", options)?;
+    check_mount(
+        &fields[2].replace('\\', "").replace('&', "moon"),
+        "/dfs/moon",
+        options,
+    )?;
     Ok(())
 }

@@ -49,15 +49,24 @@ impl Endpoints {
     /// There is no address, or one is malformed.
     pub(crate) fn new(configured: &[String], connect_timeout: Duration) -> Result<Self, Error> {
         for address in configured {
-            transport::check_address(address)
-                .map_err(|error| Error::new(ErrorCode::InvalidArgument, format!("metadata node {error}")))?;
+            transport::check_address(address).map_err(|error| {
+                Error::new(ErrorCode::InvalidArgument, format!("metadata node {error}"))
+            })?;
         }
-        let configured: Vec<Arc<str>> = configured.iter().map(|address| Arc::from(address.as_str())).collect();
+        let configured: Vec<Arc<str>> = configured
+            .iter()
+            .map(|address| Arc::from(address.as_str()))
+            .collect();
         let Some(first) = configured.first() else {
-            let message = "no metadata node is given: name them with --meta host:port,... or DFS_META_ADDRS";
+            let message =
+                "no metadata node is given: name them with --meta host:port,... or DFS_META_ADDRS";
             return Err(Error::new(ErrorCode::InvalidArgument, message));
         };
-        let first = Current { address: first.clone(), generation: 0, proven: false };
+        let first = Current {
+            address: first.clone(),
+            generation: 0,
+            proven: false,
+        };
         Ok(Self {
             known: Mutex::new(configured.clone()),
             configured,
@@ -83,7 +92,12 @@ impl Endpoints {
             return;
         }
         let mut all = named;
-        let rest: Vec<_> = self.configured.iter().filter(|address| !all.contains(address)).cloned().collect();
+        let rest: Vec<_> = self
+            .configured
+            .iter()
+            .filter(|address| !all.contains(address))
+            .cloned()
+            .collect();
         all.extend(rest);
         let mut known = self.known.lock();
         if *known != all {
@@ -99,16 +113,26 @@ impl Endpoints {
 
     /// Every known address except `address`.
     pub(crate) fn others(&self, address: &str) -> Vec<Arc<str>> {
-        self.known().into_iter().filter(|other| **other != *address).collect()
+        self.known()
+            .into_iter()
+            .filter(|other| **other != *address)
+            .collect()
     }
 
     /// Notes that `seen` answered with `error`. Returns whether the client follows its hint to another node.
     pub(crate) fn failed(&self, seen: &Current, error: &RpcError) -> bool {
         match error.code {
-            ErrorCode::NotLeader => match error.leader.as_deref().filter(|leader| self.trusts(seen, leader)) {
+            ErrorCode::NotLeader => match error
+                .leader
+                .as_deref()
+                .filter(|leader| self.trusts(seen, leader))
+            {
                 Some(leader) => {
                     let leader = Arc::from(leader);
-                    self.replace(seen, |_| Current { address: leader, ..Current::clone(seen) });
+                    self.replace(seen, |_| Current {
+                        address: leader,
+                        ..Current::clone(seen)
+                    });
                     return true;
                 }
                 None => self.rotate(seen),
@@ -126,8 +150,9 @@ impl Endpoints {
 
     fn trusts(&self, seen: &Current, leader: &str) -> bool {
         let failed = self.failed.lock();
-        let failed =
-            failed.as_ref().is_some_and(|(address, when)| **address == *leader && when.elapsed() < DISTRUST_TIME);
+        let failed = failed
+            .as_ref()
+            .is_some_and(|(address, when)| **address == *leader && when.elapsed() < DISTRUST_TIME);
         !failed && *seen.address != *leader && transport::check_address(leader).is_ok()
     }
 
@@ -137,7 +162,10 @@ impl Endpoints {
             // A hinted address that is not among the known ones is forgotten.
             let at = known.iter().position(|address| *address == now.address);
             let next = at.map_or(0, |at| (at + 1) % known.len());
-            Current { address: known[next].clone(), ..now.clone() }
+            Current {
+                address: known[next].clone(),
+                ..now.clone()
+            }
         });
     }
 
@@ -149,7 +177,11 @@ impl Endpoints {
             if now.proven && (now.address == *leader || now.generation != seen.generation) {
                 return false;
             }
-            *now = Current { address: leader.clone(), generation: now.generation + 1, proven: true };
+            *now = Current {
+                address: leader.clone(),
+                generation: now.generation + 1,
+                proven: true,
+            };
             true
         });
     }
@@ -157,7 +189,9 @@ impl Endpoints {
     /// Waits until an endpoint other than `seen` is known to lead.
     pub(crate) async fn proven_other(&self, seen: &Current) -> Arc<str> {
         let mut changes = self.current.subscribe();
-        let found = changes.wait_for(|now| now.proven && now.address != seen.address).await;
+        let found = changes
+            .wait_for(|now| now.proven && now.address != seen.address)
+            .await;
         let found = found.map(|now| now.address.clone()).ok();
         match found {
             Some(address) => address,
@@ -171,7 +205,11 @@ impl Endpoints {
             if now.generation != seen.generation {
                 return false;
             }
-            *now = Current { generation: now.generation + 1, proven: false, ..next(now) };
+            *now = Current {
+                generation: now.generation + 1,
+                proven: false,
+                ..next(now)
+            };
             true
         });
     }
@@ -191,7 +229,10 @@ mod tests {
     }
 
     fn not_leader(leader: &str) -> RpcError {
-        RpcError { leader: Some(leader.into()), ..RpcError::from(ErrorCode::NotLeader) }
+        RpcError {
+            leader: Some(leader.into()),
+            ..RpcError::from(ErrorCode::NotLeader)
+        }
     }
 
     #[test]
@@ -231,7 +272,10 @@ mod tests {
     fn named_addresses_take_the_place_of_the_first_ones() {
         let endpoints = endpoints();
         endpoints.learn(&["d:1".into(), "nonsense".into(), "b:1".into()]);
-        assert_eq!(endpoints.known().iter().map(|a| &**a).collect::<Vec<_>>(), ["d:1", "b:1", "a:1", "c:1"]);
+        assert_eq!(
+            endpoints.known().iter().map(|a| &**a).collect::<Vec<_>>(),
+            ["d:1", "b:1", "a:1", "c:1"]
+        );
         endpoints.failed(&endpoints.current(), &broken());
         assert_eq!(&*endpoints.current().address, "c:1");
         endpoints.failed(&endpoints.current(), &broken());
@@ -247,11 +291,16 @@ mod tests {
             let seen = endpoints.current();
             endpoints.failed(&seen, &broken());
             endpoints.proven(&seen, &leader);
-            let heard = tokio::time::timeout(Duration::from_secs(5), endpoints.proven_other(&seen)).await;
+            let heard =
+                tokio::time::timeout(Duration::from_secs(5), endpoints.proven_other(&seen)).await;
             assert_eq!(heard.expect("it hears"), leader);
             assert_eq!(endpoints.current().address, leader);
             endpoints.proven(&seen, &Arc::from("a:1"));
-            assert_eq!(endpoints.current().address, leader, "an old answer changes nothing");
+            assert_eq!(
+                endpoints.current().address,
+                leader,
+                "an old answer changes nothing"
+            );
         }
     }
 

@@ -29,7 +29,8 @@ impl Cluster {
         op: Op,
     ) -> Result<(Arc<Session>, MutateResponse), Error> {
         let cluster = self.clone();
-        self.in_background(async move { cluster.mutate_in_any(&what, op).await }).await
+        self.in_background(async move { cluster.mutate_in_any(&what, op).await })
+            .await
     }
 
     pub(super) async fn mutate_in_any(
@@ -49,7 +50,10 @@ impl Cluster {
                 }
             }
         }
-        Err(Error::new(ErrorCode::SessionExpired, format!("{what}: the session ended twice")))
+        Err(Error::new(
+            ErrorCode::SessionExpired,
+            format!("{what}: the session ended twice"),
+        ))
     }
 
     /// Runs a mutation of a pending version, which exists only in `session`.
@@ -59,7 +63,8 @@ impl Cluster {
         what: String,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        self.mutate_within(self.options.deadline, session, what, op).await
+        self.mutate_within(self.options.deadline, session, what, op)
+            .await
     }
 
     /// Like [`Self::mutate_in`], with another time limit than that of the options.
@@ -70,9 +75,12 @@ impl Cluster {
         what: String,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        let (cluster, session, deadline) = (self.clone(), session.clone(), Instant::now() + limit);
+        let cluster = self.clone();
+        let session = session.clone();
+        let deadline = Instant::now() + limit;
         let work = async move { cluster.mutate_until(deadline, &session, &what, op).await };
-        self.in_background(async move { work.await.map_err(|failed| failed.error) }).await
+        self.in_background(async move { work.await.map_err(|failed| failed.error) })
+            .await
     }
 
     pub(super) async fn in_background<T: Send + 'static>(
@@ -81,7 +89,10 @@ impl Cluster {
     ) -> Result<T, Error> {
         match self.tasks.spawn(cancellation::inherit(work)).await {
             Ok(outcome) => outcome,
-            Err(error) => Err(Error::new(ErrorCode::Internal, format!("a mutation's task failed: {error}"))),
+            Err(error) => Err(Error::new(
+                ErrorCode::Internal,
+                format!("a mutation's task failed: {error}"),
+            )),
         }
     }
 
@@ -91,7 +102,8 @@ impl Cluster {
         what: &str,
         op: Op,
     ) -> Result<MutateResponse, Failed> {
-        self.mutate_until(Instant::now() + self.options.deadline, session, what, op).await
+        self.mutate_until(Instant::now() + self.options.deadline, session, what, op)
+            .await
     }
 
     async fn mutate_until(
@@ -107,16 +119,28 @@ impl Cluster {
         };
         let Ok((_permit, seq)) = tokio::time::timeout_at(deadline, waiting).await else {
             let message = format!("{what}: too many mutations are waiting for an answer");
-            return Err(Failed { error: Error::new(ErrorCode::TimedOut, message), ambiguous: false });
+            return Err(Failed {
+                error: Error::new(ErrorCode::TimedOut, message),
+                ambiguous: false,
+            });
         };
         let opening = drawn(&op);
-        opening.into_iter().for_each(|file_id| self.ledger.add_pending(file_id));
-        let request =
-            MutateRequest { session_id: session.id.0, seq: seq.number, acked: session.seqs.acked(), op: Some(op) };
-        let (name, asked_ns) = (|| what.to_owned(), boot_now_ns());
+        opening
+            .into_iter()
+            .for_each(|file_id| self.ledger.add_pending(file_id));
+        let request = MutateRequest {
+            session_id: session.id.0,
+            seq: seq.number,
+            acked: session.seqs.acked(),
+            op: Some(op),
+        };
+        let name = || what.to_owned();
+        let asked_ns = boot_now_ns();
         let attempt = |channel, request: MutateRequest| async move {
             if request.op.as_ref().is_some_and(removes) && cancellation::is_answered() {
-                return Err(RpcError::new(ErrorCode::NotPermitted, "nobody waits for it any more").into());
+                return Err(
+                    RpcError::new(ErrorCode::NotPermitted, "nobody waits for it any more").into(),
+                );
             }
             metadata(channel).mutate(request).await
         };
@@ -148,7 +172,8 @@ impl Cluster {
                 // The file existed already, or an older metadata node chose the id itself.
                 if made != Some(drawn) {
                     self.ledger.remove_pending(drawn);
-                    made.into_iter().for_each(|file_id| self.ledger.add_pending(file_id));
+                    made.into_iter()
+                        .for_each(|file_id| self.ledger.add_pending(file_id));
                 }
             }
             Err(failed) if failed.ambiguous => self.end_pending(session, drawn, seq),

@@ -44,7 +44,12 @@ impl Opened {
     /// Like [`Self::claim`], for operations that always open a version.
     pub(crate) fn claim_one(self) -> Result<(Arc<Session>, FileId), Error> {
         let (session, file_id) = self.claim();
-        let none = || Error::new(ErrorCode::Internal, "a version was opened, and the answer does not name it");
+        let none = || {
+            Error::new(
+                ErrorCode::Internal,
+                "a version was opened, and the answer does not name it",
+            )
+        };
         Ok((session, file_id.ok_or_else(none)?))
     }
 }
@@ -76,19 +81,34 @@ impl Cluster {
         what: String,
         op: impl FnOnce(Bytes) -> Op,
     ) -> Result<(MutateResponse, Opened), Error> {
-        let (cluster, session) = (self.clone(), session.cloned());
+        let cluster = self.clone();
+        let session = session.cloned();
         let op = op(Bytes::copy_from_slice(&rand::random::<[u8; FileId::LEN]>()));
         self.in_background(async move {
             let (session, answer) = match session {
                 Some(session) => {
-                    let answer = cluster.mutate_once(&session, &what, op).await.map_err(|failed| failed.error)?;
+                    let answer = cluster
+                        .mutate_once(&session, &what, op)
+                        .await
+                        .map_err(|failed| failed.error)?;
                     (session, answer)
                 }
                 None => cluster.mutate_in_any(&what, op).await?,
             };
             // There is no id if `Create` found an existing file.
-            let file_id = if answer.file_id.is_empty() { None } else { Some(convert::file_id(&answer.file_id)?) };
-            Ok((answer, Opened { cluster, session, file_id }))
+            let file_id = if answer.file_id.is_empty() {
+                None
+            } else {
+                Some(convert::file_id(&answer.file_id)?)
+            };
+            Ok((
+                answer,
+                Opened {
+                    cluster,
+                    session,
+                    file_id,
+                },
+            ))
         })
         .await
     }
@@ -96,26 +116,42 @@ impl Cluster {
     /// Ends a pending version in the background.
     pub(crate) fn abandon(self: &Arc<Self>, session: &Arc<Session>, file_id: FileId) {
         // Without a runtime the process is exiting, and the end of the session will end the version.
-        if !session.is_lost() && tokio::runtime::Handle::try_current().is_ok() && !self.stop.is_cancelled() {
+        if !session.is_lost()
+            && tokio::runtime::Handle::try_current().is_ok()
+            && !self.stop.is_cancelled()
+        {
             self.end_pending(session, file_id, 0);
         }
     }
 
     /// Ends a pending version in the background, once the mutation with number `opening` can no longer take effect,
     /// because all numbers up to it are closed.
-    pub(super) fn end_pending(self: &Arc<Self>, session: &Arc<Session>, file_id: FileId, opening: u64) {
-        let (cluster, session) = (self.clone(), session.clone());
+    pub(super) fn end_pending(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        file_id: FileId,
+        opening: u64,
+    ) {
+        let cluster = self.clone();
+        let session = session.clone();
         let ending = async move {
             session.seqs.passed(opening).await;
             let what = format!("ending pending version {file_id}");
-            let abort = v1::AbortFile { file_id: convert::id_bytes(file_id.as_bytes()), keep_chunks: false };
+            let abort = v1::AbortFile {
+                file_id: convert::id_bytes(file_id.as_bytes()),
+                keep_chunks: false,
+            };
             let mut turn = None;
             loop {
-                let outcome = cluster.mutate_in(&session, what.clone(), Op::AbortFile(abort.clone())).await;
+                let outcome = cluster
+                    .mutate_in(&session, what.clone(), Op::AbortFile(abort.clone()))
+                    .await;
                 match outcome {
                     Ok(_) => return cluster.ledger.remove_pending(file_id),
                     // The previous process had ended it already, and died before it could record that.
-                    Err(error) if error.code == ErrorCode::NotFound => return cluster.ledger.remove_pending(file_id),
+                    Err(error) if error.code == ErrorCode::NotFound => {
+                        return cluster.ledger.remove_pending(file_id);
+                    }
                     Err(error) if error.code.is_retryable() => {
                         tracing::debug!(%error, "trying again");
                         drop(turn);

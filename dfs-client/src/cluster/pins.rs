@@ -42,17 +42,28 @@ impl Pins {
         let mut state = self.state.lock();
         *state.open.entry(file_id).or_insert(0) += 1;
         state.changed.insert(file_id);
-        Pin { pins: self.clone(), file_id }
+        Pin {
+            pins: self.clone(),
+            file_id,
+        }
     }
 
     /// What to report next: the changes, or with `full` all pins.
     pub(crate) fn difference(&self, full: bool) -> Difference {
         let mut state = self.state.lock();
         if full {
-            return Difference { full, pins: state.open.keys().copied().collect(), unpins: vec![] };
+            return Difference {
+                full,
+                pins: state.open.keys().copied().collect(),
+                unpins: vec![],
+            };
         }
         // A version that was opened and closed between two renewals need not be reported.
-        let State { open, changed, known } = &mut *state;
+        let State {
+            open,
+            changed,
+            known,
+        } = &mut *state;
         changed.retain(|id| open.contains_key(id) != known.contains(id));
         let (pins, unpins) = changed.iter().partition(|id| open.contains_key(*id));
         Difference { full, pins, unpins }
@@ -69,7 +80,11 @@ impl Pins {
         for id in &sent.unpins {
             state.known.remove(id);
         }
-        let State { open, changed, known } = &mut *state;
+        let State {
+            open,
+            changed,
+            known,
+        } = &mut *state;
         changed.retain(|id| open.contains_key(id) != known.contains(id));
     }
 }
@@ -107,7 +122,9 @@ mod tests {
     #[test]
     fn differences_name_what_changed_since_the_last_acknowledged_one() {
         let pins = Arc::new(Pins::default());
-        let (a, _a2, b) = (pins.pin(id(1)), pins.pin(id(1)), pins.pin(id(2)));
+        let a = pins.pin(id(1));
+        let _a2 = pins.pin(id(1));
+        let b = pins.pin(id(2));
         let first = pins.difference(false);
         assert_eq!(first.pins.len(), 2);
         // Without an acknowledgement they are reported again.
@@ -115,14 +132,32 @@ mod tests {
         pins.acknowledged(first);
         assert_eq!(pins.difference(false), Difference::default());
         drop(a);
-        assert_eq!(pins.difference(false), Difference::default(), "still open once");
+        assert_eq!(
+            pins.difference(false),
+            Difference::default(),
+            "still open once"
+        );
         drop(b);
         let second = pins.difference(false);
-        assert_eq!(second, Difference { full: false, pins: vec![], unpins: vec![id(2)] });
+        assert_eq!(
+            second,
+            Difference {
+                full: false,
+                pins: vec![],
+                unpins: vec![id(2)]
+            }
+        );
         // Opened again before the leader knows of the unpin, whose acknowledgement arrives later.
         let _b = pins.pin(id(2));
         pins.acknowledged(second);
-        assert_eq!(pins.difference(false), Difference { full: false, pins: vec![id(2)], unpins: vec![] });
+        assert_eq!(
+            pins.difference(false),
+            Difference {
+                full: false,
+                pins: vec![id(2)],
+                unpins: vec![]
+            }
+        );
     }
 
     #[test]
@@ -131,7 +166,14 @@ mod tests {
         let a = pins.pin(id(1));
         pins.acknowledged(pins.difference(false));
         let full = pins.difference(true);
-        assert_eq!(full, Difference { full: true, pins: vec![id(1)], unpins: vec![] });
+        assert_eq!(
+            full,
+            Difference {
+                full: true,
+                pins: vec![id(1)],
+                unpins: vec![]
+            }
+        );
         drop(a);
         pins.acknowledged(full);
         assert_eq!(pins.difference(false).unpins, [id(1)]);

@@ -40,7 +40,13 @@ pub(crate) struct Seq {
 impl Seqs {
     /// Starts with the number after `last`.
     pub(crate) fn after(last: u64) -> Self {
-        Self { state: Mutex::new(State { last, open: BTreeSet::new() }), moved: Notify::new() }
+        Self {
+            state: Mutex::new(State {
+                last,
+                open: BTreeSet::new(),
+            }),
+            moved: Notify::new(),
+        }
     }
 
     /// Returns the next number; waits while it is too far from the oldest open one.
@@ -48,7 +54,10 @@ impl Seqs {
         loop {
             let moved = self.moved.notified();
             if let Some(number) = self.try_next() {
-                return Seq { number, seqs: self.clone() };
+                return Seq {
+                    number,
+                    seqs: self.clone(),
+                };
             }
             moved.await;
         }
@@ -96,8 +105,13 @@ mod tests {
     #[tokio::test]
     async fn acked_is_below_every_open_number() {
         let seqs = Arc::new(Seqs::default());
-        let (one, two, three) = (seqs.next().await, seqs.next().await, seqs.next().await);
-        assert_eq!((one.number, two.number, three.number, seqs.acked()), (1, 2, 3, 0));
+        let one = seqs.next().await;
+        let two = seqs.next().await;
+        let three = seqs.next().await;
+        assert_eq!(
+            (one.number, two.number, three.number, seqs.acked()),
+            (1, 2, 3, 0)
+        );
         drop(two);
         assert_eq!(seqs.acked(), 0);
         drop(one);
@@ -110,7 +124,8 @@ mod tests {
     #[tokio::test]
     async fn a_number_is_passed_when_all_below_it_are_closed_too() {
         let seqs = Arc::new(Seqs::default());
-        let (one, two) = (seqs.next().await, seqs.next().await);
+        let one = seqs.next().await;
+        let two = seqs.next().await;
         drop(two);
         let mut passed = std::pin::pin!(seqs.passed(2));
         assert!(futures::poll!(&mut passed).is_pending());

@@ -43,13 +43,19 @@ pub(crate) struct Session {
 
 impl Session {
     fn new(id: SessionId, seqs: Seqs) -> Self {
-        Self { id, seqs: Arc::new(seqs), lost: AtomicBool::new(false), leased_until_ns: AtomicU64::new(0) }
+        Self {
+            id,
+            seqs: Arc::new(seqs),
+            lost: AtomicBool::new(false),
+            leased_until_ns: AtomicU64::new(0),
+        }
     }
 
     /// Notes that the cluster has granted `lease` to a request made at `asked_ns`.
     fn leased(&self, asked_ns: u64, lease: Duration) {
         let lease_ns = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
-        self.leased_until_ns.fetch_max(asked_ns.saturating_add(lease_ns), Ordering::AcqRel);
+        self.leased_until_ns
+            .fetch_max(asked_ns.saturating_add(lease_ns), Ordering::AcqRel);
     }
 
     /// Whether the lease is over, so that the cluster may have ended the session without this client knowing it: the
@@ -92,7 +98,10 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// No session yet, but the locks that the previous process had in it.
     pub(crate) fn with_locks(saved: SavedLocks) -> Self {
-        Self { locks: HeldLocks::with(saved), ..Self::default() }
+        Self {
+            locks: HeldLocks::with(saved),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn known(&self) -> Option<Known> {
@@ -100,7 +109,10 @@ impl Sessions {
     }
 
     pub(crate) fn live(&self) -> Option<Arc<Session>> {
-        self.current.read().clone().filter(|session| !session.is_lost())
+        self.current
+            .read()
+            .clone()
+            .filter(|session| !session.is_lost())
     }
 
     pub(crate) fn pin(&self, file_id: FileId) -> Pin {
@@ -122,8 +134,11 @@ impl Cluster {
         Box::pin(async move {
             // Callers queue here while the cluster is away. None waits longer than one deadline, because its program
             // has an answer by then.
-            let turn = tokio::time::timeout(self.options.deadline, self.sessions.opening.lock()).await;
-            let _guard = turn.map_err(|_| Error::new(ErrorCode::TimedOut, "no session could be opened in time"))?;
+            let turn =
+                tokio::time::timeout(self.options.deadline, self.sessions.opening.lock()).await;
+            let _guard = turn.map_err(|_| {
+                Error::new(ErrorCode::TimedOut, "no session could be opened in time")
+            })?;
             match self.sessions.live() {
                 Some(session) => Ok(session),
                 None => self.open_session().await,
@@ -187,13 +202,19 @@ impl Cluster {
     /// Takes over what the cluster says about itself. The addresses must not lead to another cluster.
     fn learn(&self, known: Known) -> Result<(), Error> {
         if !(4096..=1 << 30).contains(&known.settings.chunk_size) {
-            let message = format!("the cluster has chunks of {} bytes", known.settings.chunk_size);
+            let message = format!(
+                "the cluster has chunks of {} bytes",
+                known.settings.chunk_size
+            );
             return Err(Error::new(ErrorCode::Incompatible, message));
         }
         let mut slot = self.sessions.known.write();
         match *slot {
             Some(before) if before.cluster_id != known.cluster_id => {
-                let message = format!("expected cluster {}, found {}", before.cluster_id, known.cluster_id);
+                let message = format!(
+                    "expected cluster {}, found {}",
+                    before.cluster_id, known.cluster_id
+                );
                 Err(Error::new(ErrorCode::WrongCluster, message))
             }
             _ => {
@@ -238,7 +259,10 @@ impl Cluster {
                 }
             }
         };
-        if tokio::time::timeout(self.options.deadline, confirmed).await.is_err() {
+        if tokio::time::timeout(self.options.deadline, confirmed)
+            .await
+            .is_err()
+        {
             tracing::debug!(session = %session.id, "it is not known whether the session has ended");
         }
     }
@@ -252,7 +276,11 @@ impl Cluster {
             }
         };
         if renewal.session != Some(session.id) {
-            *renewal = Renewal { session: Some(session.id), full: true, term: 0 };
+            *renewal = Renewal {
+                session: Some(session.id),
+                full: true,
+                term: 0,
+            };
         }
         // At most two calls: a leader that still wants all pins after it got them is asked again at the next renewal.
         let mut lease = lease;
@@ -271,14 +299,20 @@ impl Cluster {
         renewal: &mut Renewal,
         lease: Duration,
     ) -> Option<Duration> {
-        let (difference, made, asked_ns) = (self.sessions.pins.difference(renewal.full), Instant::now(), boot_now_ns());
+        let difference = self.sessions.pins.difference(renewal.full);
+        let made = Instant::now();
+        let asked_ns = boot_now_ns();
         let request = v1::RenewSessionRequest {
             session_id: session.id.0,
             full: difference.full,
             pins: file_ids(&difference.pins),
             unpins: file_ids(&difference.unpins),
             leader_term: renewal.term,
-            locks: if difference.full { self.sessions.locks.of_session(session.id) } else { vec![] },
+            locks: if difference.full {
+                self.sessions.locks.of_session(session.id)
+            } else {
+                vec![]
+            },
             age_ms: 0,
         };
         let what = || format!("renewing session {}", session.id);
@@ -295,7 +329,8 @@ impl Cluster {
                 if was_full || (answer.leader_term == renewal.term && !answer.need_full) {
                     self.sessions.pins.acknowledged(difference);
                 }
-                renewal.full = answer.need_full || (!was_full && answer.leader_term != renewal.term);
+                renewal.full =
+                    answer.need_full || (!was_full && answer.leader_term != renewal.term);
                 renewal.term = answer.leader_term;
                 let lease = Duration::from_millis(answer.lease_ms.max(1));
                 session.leased(asked_ns, lease);
@@ -329,9 +364,13 @@ impl Cluster {
     /// Tells the cluster that the session is no longer needed. Otherwise it would end with its lease.
     pub(crate) async fn close_session(self: &Arc<Self>) {
         let session = self.sessions.current.write().take();
-        let Some(session) = session.filter(|session| !session.is_lost()) else { return };
+        let Some(session) = session.filter(|session| !session.is_lost()) else {
+            return;
+        };
         session.mark_lost();
-        let request = v1::CloseSessionRequest { session_id: session.id.0 };
+        let request = v1::CloseSessionRequest {
+            session_id: session.id.0,
+        };
         let what = || format!("closing session {}", session.id);
         let deadline = Instant::now() + CLOSE_TIMEOUT.min(self.options.deadline);
         let close = |c, q| async move { metadata(c).close_session(q).await };
@@ -342,7 +381,9 @@ impl Cluster {
 }
 
 fn file_ids(ids: &[FileId]) -> Vec<Bytes> {
-    ids.iter().map(|id| convert::id_bytes(id.as_bytes())).collect()
+    ids.iter()
+        .map(|id| convert::id_bytes(id.as_bytes()))
+        .collect()
 }
 
 /// State of the renewals of one session.

@@ -22,7 +22,11 @@ pub(crate) struct BlockCache {
 impl BlockCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
         let count = usize::try_from(bytes_max).unwrap_or(usize::MAX) / BLOCK_BYTES;
-        Self { blocks: Mutex::new(LruCache::new(NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN))) }
+        Self {
+            blocks: Mutex::new(LruCache::new(
+                NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN),
+            )),
+        }
     }
 
     fn get(&self, id: ChunkId, block: usize) -> Option<Bytes> {
@@ -36,9 +40,15 @@ impl BlockCache {
         for i in 0..count {
             let mut block = BytesMut::with_capacity(BLOCK_BYTES);
             let mut parts = Vec::new();
-            pieces.slice(i * BLOCK_BYTES, BLOCK_BYTES.min(pieces.len() - i * BLOCK_BYTES), &mut parts);
+            pieces.slice(
+                i * BLOCK_BYTES,
+                BLOCK_BYTES.min(pieces.len() - i * BLOCK_BYTES),
+                &mut parts,
+            );
             parts.iter().for_each(|part| block.extend_from_slice(part));
-            let Ok(number) = u32::try_from(first + i) else { return };
+            let Ok(number) = u32::try_from(first + i) else {
+                return;
+            };
             self.blocks.lock().put((id, number), block.freeze());
         }
     }
@@ -56,7 +66,8 @@ pub(crate) async fn fetch_blocks(
     len: usize,
 ) -> Result<Vec<Bytes>, Error> {
     let chunk_len = chunk.length as usize;
-    let (mut first, mut behind) = (at / BLOCK_BYTES, (at + len).div_ceil(BLOCK_BYTES));
+    let mut first = at / BLOCK_BYTES;
+    let mut behind = (at + len).div_ceil(BLOCK_BYTES);
     let mut out = Vec::new();
     // Cached blocks at the start and at the end of the range need not be fetched.
     let slice = |block: &Bytes, number: usize, out: &mut Vec<Bytes>| {
@@ -102,7 +113,13 @@ pub(crate) async fn fetch_blocks(
 ///
 /// # Errors
 /// As [`fetch_blocks`].
-pub(crate) async fn fetch_whole(shared: &Arc<Shared>, chunk: &ChunkRef, index: u64) -> Result<Vec<Bytes>, Error> {
+pub(crate) async fn fetch_whole(
+    shared: &Arc<Shared>,
+    chunk: &ChunkRef,
+    index: u64,
+) -> Result<Vec<Bytes>, Error> {
     let _grant = shared.budget.read(chunk.length.into());
-    Ok(fetch(shared, chunk, index, 0, chunk.length as usize).await?.into_inner())
+    Ok(fetch(shared, chunk, index, 0, chunk.length as usize)
+        .await?
+        .into_inner())
 }

@@ -55,7 +55,11 @@ struct Asked {
 impl Asked {
     fn now(node: Arc<Node>) -> Self {
         let now = Instant::now();
-        Self { since: now, moved: (node.traffic.bytes(), now), node }
+        Self {
+            since: now,
+            moved: (node.traffic.bytes(), now),
+            node,
+        }
     }
 
     /// How long its connections have carried nothing, by the checks so far.
@@ -98,17 +102,27 @@ pub(crate) async fn fetch(
     };
     // Nodes that were switched off after their chunks had moved fail one after the other, which takes seconds for each
     // chunk.
-    let is_avoided = |id: &NodeId| shared.nodes.get(*id).is_none_or(|node| node.failed_lately());
+    let is_avoided = |id: &NodeId| {
+        shared
+            .nodes
+            .get(*id)
+            .is_none_or(|node| node.failed_lately())
+    };
     if fetch.replicas.iter().all(is_avoided) {
         let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await; // the old ones are asked in any case
     }
-    let pause = Policy { initial: shared.options.retry.initial, max: ROUND_PAUSE_MAX.min(shared.options.retry.max) };
+    let pause = Policy {
+        initial: shared.options.retry.initial,
+        max: ROUND_PAUSE_MAX.min(shared.options.retry.max),
+    };
     let mut backoff = Backoff::new(pause);
     loop {
         match patience.wait(fetch.round()).await {
             Ok(Some(pieces)) => return Ok(pieces),
             Ok(None) => {}
-            Err(_) => return Err(fetch.give_up(ErrorCode::Unavailable, "no replica answered in time")),
+            Err(_) => {
+                return Err(fetch.give_up(ErrorCode::Unavailable, "no replica answered in time"));
+            }
         }
         let known = fetch.replicas.len();
         let refreshed = patience.wait(fetch.refresh()).await.unwrap_or(false);
@@ -139,7 +153,8 @@ impl Fetch<'_> {
         self.silent = vec![Asked::now(first.clone())];
         running.push(self.attempt(first));
         loop {
-            let (look, carried) = (Instant::now(), self.shared.nodes.traffic.bytes());
+            let look = Instant::now();
+            let carried = self.shared.nodes.traffic.bytes();
             tokio::select! {
                 Some((node, outcome)) = running.next() => {
                     self.silent.retain(|other| other.node.id != node.id);
@@ -177,8 +192,14 @@ impl Fetch<'_> {
 
     /// Whether the node that was asked last may be late only because a slow link transfers other chunks first.
     fn is_in_line(&mut self) -> bool {
-        let late = self.shared.latencies.hedge_when_busy_after(self.len).unwrap_or(HEDGE_MAX * 4);
-        let Some(last) = self.silent.last_mut() else { return false };
+        let late = self
+            .shared
+            .latencies
+            .hedge_when_busy_after(self.len)
+            .unwrap_or(HEDGE_MAX * 4);
+        let Some(last) = self.silent.last_mut() else {
+            return false;
+        };
         last.still_for() < HEDGE_MAX && last.since.elapsed() < late
     }
 
@@ -226,9 +247,16 @@ impl Fetch<'_> {
     }
 
     fn give_up(mut self, code: ErrorCode, why: &str) -> Error {
-        self.silent.iter().for_each(|silent| Error::note(&mut self.tried, &silent.node.address(), "no answer"));
+        self.silent
+            .iter()
+            .for_each(|silent| Error::note(&mut self.tried, &silent.node.address(), "no answer"));
         let message = format!("reading chunk {} ({}): {why}", self.index, self.chunk.id);
-        Error { code, message, tried: self.tried, is_local: false }
+        Error {
+            code,
+            message,
+            tried: self.tried,
+            is_local: false,
+        }
     }
 }
 
@@ -238,8 +266,11 @@ impl<'a> Fetch<'a> {
         &self,
         node: Arc<Node>,
     ) -> impl Future<Output = (Arc<Node>, Result<(Pieces, Duration), RpcError>)> + use<'a> {
-        let (shared, chunk, cluster_id) = (self.shared, self.chunk, self.cluster_id);
-        let (offset, len) = (self.offset, self.len);
+        let shared = self.shared;
+        let chunk = self.chunk;
+        let cluster_id = self.cluster_id;
+        let offset = self.offset;
+        let len = self.len;
         async move {
             let outcome = one(shared, chunk, cluster_id, &node, offset, len).await;
             (node, outcome)
@@ -255,21 +286,30 @@ async fn one(
     offset: usize,
     len: usize,
 ) -> Result<(Pieces, Duration), RpcError> {
-    let range = (u32::try_from(offset).expect("within a chunk"), u32::try_from(len).expect("within a chunk"));
+    let range = (
+        u32::try_from(offset).expect("within a chunk"),
+        u32::try_from(len).expect("within a chunk"),
+    );
     let timeout = shared.options.rpc_timeout;
     let (got, took) = chunk::get(&shared.nodes, node, cluster_id, chunk.id, range, timeout).await?;
     let corrupt = |what: String| RpcError::new(ErrorCode::Corrupt, what);
     if got.header.chunk_length != chunk.length || *got.header.sha256 != chunk.sha256 {
-        return Err(corrupt(format!("the node holds {} other bytes under this id", got.header.chunk_length)));
+        return Err(corrupt(format!(
+            "the node holds {} other bytes under this id",
+            got.header.chunk_length
+        )));
     }
     let pieces = Pieces::new(got.pieces);
     // The header contains the right SHA-256, so its block checksums belong to the right chunk too.
     if offset == 0 && len == chunk.length as usize && checksum::sha256_is_fast() {
         if shared.hashing.sha256(pieces.as_slice()).await != chunk.sha256 {
-            return Err(corrupt("the bytes do not match the SHA-256 of the chunk".into()));
+            return Err(corrupt(
+                "the bytes do not match the SHA-256 of the chunk".into(),
+            ));
         }
     } else {
-        check_blocks(got.header.block_crc32c, pieces.as_slice()).map_err(|error| corrupt(error.to_string()))?;
+        check_blocks(got.header.block_crc32c, pieces.as_slice())
+            .map_err(|error| corrupt(error.to_string()))?;
     }
     Ok((pieces, took))
 }
@@ -284,12 +324,16 @@ fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockM
 fn report(shared: &Arc<Shared>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
     let key = (chunk.id, node.0);
     let mut reported = shared.reported.lock();
-    if reported.get(&key).is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+    if reported
+        .get(&key)
+        .is_some_and(|at| at.elapsed() < REPORT_INTERVAL)
+    {
         return;
     }
     reported.put(key, Instant::now());
     drop(reported);
-    let (shared, error) = (shared.clone(), error.clone());
+    let shared = shared.clone();
+    let error = error.clone();
     shared.cluster.tasks.clone().spawn(async move {
         if let Err(error) = report_now(&shared, key.0, node, error).await {
             // A later read may report it again.
@@ -299,7 +343,12 @@ fn report(shared: &Arc<Shared>, chunk: &ChunkRef, node: NodeId, error: &RpcError
     });
 }
 
-async fn report_now(shared: &Arc<Shared>, chunk: ChunkId, node: NodeId, error: RpcError) -> Result<(), Error> {
+async fn report_now(
+    shared: &Arc<Shared>,
+    chunk: ChunkId,
+    node: NodeId,
+    error: RpcError,
+) -> Result<(), Error> {
     let missing = error.code == ErrorCode::ChunkMissing;
     if missing && !locate(shared, chunk).await?.contains(&node) {
         tracing::debug!(%chunk, %node, "the chunk has moved to other nodes");

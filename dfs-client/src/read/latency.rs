@@ -38,7 +38,12 @@ pub(crate) struct Latencies {
 impl Default for Latencies {
     fn default() -> Self {
         let credit = AtomicU32::new(HEDGES_SAVED * HEDGE_COST);
-        Self { small: Mutex::default(), large: Mutex::default(), whole: Mutex::default(), credit }
+        Self {
+            small: Mutex::default(),
+            large: Mutex::default(),
+            whole: Mutex::default(),
+            credit,
+        }
     }
 }
 
@@ -51,14 +56,20 @@ struct Ring {
 
 impl Latencies {
     fn ring(&self, bytes: usize) -> MutexGuard<'_, Ring> {
-        if bytes <= SMALL_BYTES { self.small.lock() } else { self.large.lock() }
+        if bytes <= SMALL_BYTES {
+            self.small.lock()
+        } else {
+            self.large.lock()
+        }
     }
 
     /// Notes that a fetch of `bytes` took this long.
     pub(crate) fn note(&self, bytes: usize, took: Duration) {
-        let _ = self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
-            (credit < HEDGES_SAVED * HEDGE_COST).then_some(credit + 1)
-        });
+        let _ = self
+            .credit
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
+                (credit < HEDGES_SAVED * HEDGE_COST).then_some(credit + 1)
+            });
         self.ring(bytes).note(took);
         if bytes >= SMALL_BYTES {
             self.whole.lock().note(took * parts(bytes));
@@ -83,7 +94,9 @@ impl Latencies {
     /// Takes credit for a hedge; returns whether there was enough.
     pub(crate) fn may_hedge(&self) -> bool {
         let spend = |credit: u32| credit.checked_sub(HEDGE_COST);
-        self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+        self.credit
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
+            .is_ok()
     }
 }
 
@@ -122,9 +135,19 @@ mod tests {
         assert_eq!(latencies.hedge_after(1 << 20), HEDGE_MIN, "another class");
         assert_eq!(latencies.hedge_when_busy_after(1 << 20), None);
         latencies.note(1 << 20, Duration::from_secs(1));
-        assert_eq!(latencies.hedge_when_busy_after(1), Some(Duration::from_millis(400)));
-        assert_eq!(latencies.hedge_when_busy_after(4 << 20), Some(Duration::from_secs(16)), "four times as much");
-        assert_eq!((0..1000).filter(|_| latencies.may_hedge()).count(), HEDGES_SAVED as usize);
+        assert_eq!(
+            latencies.hedge_when_busy_after(1),
+            Some(Duration::from_millis(400))
+        );
+        assert_eq!(
+            latencies.hedge_when_busy_after(4 << 20),
+            Some(Duration::from_secs(16)),
+            "four times as much"
+        );
+        assert_eq!(
+            (0..1000).filter(|_| latencies.may_hedge()).count(),
+            HEDGES_SAVED as usize
+        );
         (0..10).for_each(|_| latencies.note(1, Duration::from_millis(1)));
         assert!(latencies.may_hedge() && !latencies.may_hedge());
     }

@@ -52,13 +52,26 @@ impl Locations {
 /// # Errors
 /// `NotFound` if the chunk was deleted; no answer within the deadline.
 pub(super) async fn locate(shared: &Arc<Shared>, chunk: ChunkId) -> Result<Replicas, Error> {
-    let request = v1::GetChunkLocationsRequest { chunk_ids: vec![convert::id_bytes(chunk.as_bytes())] };
+    let request = v1::GetChunkLocationsRequest {
+        chunk_ids: vec![convert::id_bytes(chunk.as_bytes())],
+    };
     let what = || format!("finding chunk {chunk}");
     let locate = |c, q| async move { metadata(c).get_chunk_locations(q).await };
     let answer = shared.cluster.call(&what, request, locate).await?;
-    shared.nodes.learn(answer.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?);
-    let found = answer.chunks.iter().find(|found| *found.chunk_id == *chunk.as_bytes());
-    let replicas = found.map(|found| convert::replicas(&found.replicas)).unwrap_or_default();
+    shared.nodes.learn(
+        answer
+            .nodes
+            .into_iter()
+            .map(TryInto::try_into)
+            .collect::<Result<_, _>>()?,
+    );
+    let found = answer
+        .chunks
+        .iter()
+        .find(|found| *found.chunk_id == *chunk.as_bytes());
+    let replicas = found
+        .map(|found| convert::replicas(&found.replicas))
+        .unwrap_or_default();
     if !replicas.is_empty() {
         shared.locations.0.lock().put(chunk, replicas.clone());
     }
@@ -81,11 +94,20 @@ mod tests {
         });
         let layout = |chunk: &ChunkRef| {
             let chunks = vec![ChunkRef::HOLE, chunk.clone()];
-            Layout::Replicated { file_id: FileId([1; 16]), size: 2, chunk_size: 1, chunks }
+            Layout::Replicated {
+                file_id: FileId([1; 16]),
+                size: 2,
+                chunk_size: 1,
+                chunks,
+            }
         };
         let locations = Locations::new();
         locations.correct(&layout(&newest));
-        assert_eq!(locations.of(&old), old.replicas, "only what has moved is remembered");
+        assert_eq!(
+            locations.of(&old),
+            old.replicas,
+            "only what has moved is remembered"
+        );
         locations.0.lock().put(old.id, moved.replicas.clone());
         assert_eq!(locations.of(&old), moved.replicas);
         locations.correct(&layout(&newest));

@@ -55,22 +55,43 @@ impl Part {
         grant: Option<Grant>,
         turns: Option<Arc<Semaphore>>,
     ) -> Arc<Self> {
-        let (begun, cell) = (Instant::now(), Arc::new(Cell::default()));
+        let begun = Instant::now();
+        let cell = Arc::new(Cell::default());
         if source.len == 0 {
             cell.outcome.get_or_init(|| Ok(Pieces::default()));
-            return Arc::new(Self { range, begun, cell, task: None, _grant: grant });
+            return Arc::new(Self {
+                range,
+                begun,
+                cell,
+                task: None,
+                _grant: grant,
+            });
         }
-        let (work_shared, work_cell) = (shared.clone(), cell.clone());
+        let work_shared = shared.clone();
+        let work_cell = cell.clone();
         let task = shared.cluster.tasks.spawn(async move {
             let _turn = match turns {
                 Some(turns) => turns.acquire_owned().await.ok(),
                 None => None,
             };
-            let outcome = fetch(&work_shared, &source.chunk, source.index, source.at, source.len).await;
+            let outcome = fetch(
+                &work_shared,
+                &source.chunk,
+                source.index,
+                source.at,
+                source.len,
+            )
+            .await;
             work_cell.outcome.get_or_init(|| outcome);
             work_cell.done.notify_waiters();
         });
-        Arc::new(Self { range, begun, cell, task: Some(task.abort_handle()), _grant: grant })
+        Arc::new(Self {
+            range,
+            begun,
+            cell,
+            task: Some(task.abort_handle()),
+            _grant: grant,
+        })
     }
 
     /// Whether the fetch began before `moment`, so that it times out before a read that began then.

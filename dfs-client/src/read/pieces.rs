@@ -41,7 +41,9 @@ impl Pieces {
             let start = at - (self.ends[i] - piece.len());
             let take = len.min(piece.len() - start);
             out.push(piece.slice(start..start + take));
-            (at, len, i) = (at + take, len - take, i + 1);
+            at = at + take;
+            len = len - take;
+            i = i + 1;
         }
     }
 }
@@ -52,7 +54,11 @@ mod tests {
 
     #[test]
     fn every_cut_is_right() {
-        let pieces = Pieces::new([&b"abc"[..], b"", b"d", b"efgh"].map(Bytes::from_static).to_vec());
+        let pieces = Pieces::new(
+            [&b"abc"[..], b"", b"d", b"efgh"]
+                .map(Bytes::from_static)
+                .to_vec(),
+        );
         let all = b"abcdefgh";
         for at in 0..=all.len() {
             for len in 0..=all.len() - at {

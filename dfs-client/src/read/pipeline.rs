@@ -62,7 +62,8 @@ impl State {
 
     /// The parts that contain `offset..end`, if all of it is there or on its way.
     fn parts_at(&mut self, offset: u64, end: u64) -> Option<Vec<Arc<Part>>> {
-        let (mut at, mut found) = (offset, Vec::new());
+        let mut at = offset;
+        let mut found = Vec::new();
         while at < end {
             let part = self.part_at(at)?;
             at = part.range.end;
@@ -73,7 +74,10 @@ impl State {
 
     /// Start of the first part at or after `at`.
     fn next_start(&self, at: u64) -> u64 {
-        self.parts.range(at..).next().map_or(u64::MAX, |(start, _)| *start)
+        self.parts
+            .range(at..)
+            .next()
+            .map_or(u64::MAX, |(start, _)| *start)
     }
 }
 
@@ -87,7 +91,12 @@ impl ReaderCore {
             used: Instant::now(),
         };
         let turns = Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1)));
-        let core = Arc::new(Self { shared, layout, state: Mutex::new(state), turns });
+        let core = Arc::new(Self {
+            shared,
+            layout,
+            state: Mutex::new(state),
+            turns,
+        });
         core.shared.register(&core);
         core
     }
@@ -100,7 +109,10 @@ impl ReaderCore {
     pub(crate) fn prune(&self) {
         let mut state = self.lock();
         // A read in progress holds references to its parts, and may have waited for them for long.
-        let is_idle = state.parts.values().all(|part| Arc::strong_count(part) == 1);
+        let is_idle = state
+            .parts
+            .values()
+            .all(|part| Arc::strong_count(part) == 1);
         if is_idle && state.used.elapsed() >= IDLE_AFTER {
             state.parts.clear();
         }
@@ -112,12 +124,16 @@ impl ReaderCore {
             return Ok(Vec::new());
         }
         let begun = Instant::now();
-        let Some(parts) = self.plan(offset, end) else { return self.random(offset, end).await };
+        let Some(parts) = self.plan(offset, end) else {
+            return self.random(offset, end).await;
+        };
         let mut out = Vec::new();
         for part in parts {
             let range = offset.max(part.range.start)..end.min(part.range.end);
             match part.read(range.clone(), &mut out).await {
-                Err(error) if error.code == ErrorCode::Unavailable && part.was_begun_before(begun) => {
+                Err(error)
+                    if error.code == ErrorCode::Unavailable && part.was_begun_before(begun) =>
+                {
                     out.extend(self.random(range.start, range.end).await?);
                 }
                 read => read?,
@@ -146,9 +162,13 @@ impl ReaderCore {
         if pattern == Pattern::Random {
             return state.parts_at(offset, end);
         }
-        let (mut at, mut starved, mut needed) = (offset, false, Vec::new());
+        let mut at = offset;
+        let mut starved = false;
+        let mut needed = Vec::new();
         while at < end {
-            let part = state.part_at(at).unwrap_or_else(|| self.urgent(state, at, end, pattern));
+            let part = state
+                .part_at(at)
+                .unwrap_or_else(|| self.urgent(state, at, end, pattern));
             starved |= !part.is_ready();
             at = part.range.end;
             needed.push(part);
@@ -171,16 +191,21 @@ impl ReaderCore {
         let is_scarce = self.shared.budget.is_far_exceeded();
         let window = state.streams.current().window();
         let is_at_border = within == 0 && slot.end - slot.start <= PART_BYTES_MAX.min(window);
-        let whole =
-            chunk.length as usize <= SMALL_BYTES || (pattern == Pattern::Sequential && is_at_border && !is_scarce);
-        let least = if pattern == Pattern::First || is_scarce { FIRST_BYTES } else { URGENT_BYTES.min(window) };
-        let range = if whole && free == slot.end && state.parts.range(slot.start..at).next().is_none() {
-            slot
+        let whole = chunk.length as usize <= SMALL_BYTES
+            || (pattern == Pattern::Sequential && is_at_border && !is_scarce);
+        let least = if pattern == Pattern::First || is_scarce {
+            FIRST_BYTES
         } else {
-            let from = within / BLOCK * BLOCK;
-            let to = (end.max(at + least) - slot.start).next_multiple_of(BLOCK);
-            slot.start + from..free.min(slot.start + to).min(at + PART_BYTES_MAX)
+            URGENT_BYTES.min(window)
         };
+        let range =
+            if whole && free == slot.end && state.parts.range(slot.start..at).next().is_none() {
+                slot
+            } else {
+                let from = within / BLOCK * BLOCK;
+                let to = (end.max(at + least) - slot.start).next_multiple_of(BLOCK);
+                slot.start + from..free.min(slot.start + to).min(at + PART_BYTES_MAX)
+            };
         // Where the largest size cuts the part, it must end on a block border too.
         let range = match range.end < free {
             true => range.start..range.end - (range.end - self.slot(at).2.start) % BLOCK,
@@ -192,7 +217,8 @@ impl ReaderCore {
 
     /// Starts to fetch the window after `end`, as far as there is memory.
     fn look_ahead(&self, state: &mut State, end: u64) {
-        let (window, is_young) = (state.streams.current().window(), state.streams.current().is_young());
+        let window = state.streams.current().window();
+        let is_young = state.streams.current().is_young();
         let target = end.saturating_add(window).min(self.layout.size());
         let mut at = end;
         while at < target {
@@ -206,13 +232,24 @@ impl ReaderCore {
             }
             let (chunk, index, slot) = self.slot(at);
             let from = slot.start + (at - slot.start) / BLOCK * BLOCK;
-            let most = if is_young { window.next_multiple_of(BLOCK).max(SMALL_BYTES as u64) } else { PART_BYTES_MAX };
+            let most = if is_young {
+                window.next_multiple_of(BLOCK).max(SMALL_BYTES as u64)
+            } else {
+                PART_BYTES_MAX
+            };
             let to = slot.end.min(state.next_start(at)).min(from + most);
             let Some(grant) = self.shared.budget.try_read(to - from) else {
                 state.streams.current().refused();
                 return;
             };
-            self.insert(state, from..to, chunk, index, Some(grant), Some(self.turns.clone()));
+            self.insert(
+                state,
+                from..to,
+                chunk,
+                index,
+                Some(grant),
+                Some(self.turns.clone()),
+            );
             at = to;
         }
     }
@@ -229,9 +266,16 @@ impl ReaderCore {
         let at = usize::try_from(range.start % self.chunk_size()).expect("chunks are small");
         let len = usize::try_from(range.end - range.start).expect("parts are small");
         // Storage nodes send whole blocks.
-        let stored = (at + len).next_multiple_of(BLOCK_BYTES).min(chunk.length as usize);
+        let stored = (at + len)
+            .next_multiple_of(BLOCK_BYTES)
+            .min(chunk.length as usize);
         let len = stored.saturating_sub(at);
-        let source = Source { chunk: chunk.clone(), index, at, len };
+        let source = Source {
+            chunk: chunk.clone(),
+            index,
+            at,
+            len,
+        };
         let part = Part::start(&self.shared, range.clone(), source, grant, turns);
         state.parts.insert(range.start, part.clone());
         part
@@ -248,7 +292,11 @@ impl ReaderCore {
         let index = at / self.chunk_size();
         let start = index * self.chunk_size();
         let chunk = &chunks[usize::try_from(index).expect("checked when the layout came")];
-        (chunk, index, start..size.min(&(start + self.chunk_size())).to_owned())
+        (
+            chunk,
+            index,
+            start..size.min(&(start + self.chunk_size())).to_owned(),
+        )
     }
 
     async fn random(&self, offset: u64, end: u64) -> Result<Vec<Bytes>, Error> {
@@ -257,7 +305,8 @@ impl ReaderCore {
         while at < end {
             let (chunk, index, slot) = self.slot(at);
             let to = end.min(slot.end);
-            let (from, len) = (at - slot.start, to - at);
+            let from = at - slot.start;
+            let len = to - at;
             stretches.push((
                 chunk,
                 index,
@@ -267,7 +316,8 @@ impl ReaderCore {
             at = to;
         }
         let fetch = |(chunk, index, from, len): (&ChunkRef, u64, usize, usize)| {
-            let (shared, chunk) = (self.shared.clone(), chunk.clone());
+            let shared = self.shared.clone();
+            let chunk = chunk.clone();
             async move {
                 let stored = len.min((chunk.length as usize).saturating_sub(from));
                 let mut out = match stored {
@@ -282,7 +332,10 @@ impl ReaderCore {
         // `Send`.
         let fetches: Vec<_> = stretches.into_iter().map(fetch).collect();
         let parallel = self.shared.options.parallel_downloads.max(1);
-        let parts: Vec<Vec<Bytes>> = stream::iter(fetches).buffered(parallel).try_collect().await?;
+        let parts: Vec<Vec<Bytes>> = stream::iter(fetches)
+            .buffered(parallel)
+            .try_collect()
+            .await?;
         Ok(parts.into_iter().flatten().collect())
     }
 }

@@ -11,7 +11,13 @@ pub enum Seek {
 
 /// Finds the next data or hole at or after `offset` in a file of `size` bytes; `is_hole` tells whether a chunk is a
 /// hole. `None` if `offset` is not within the file, or if only a hole follows and data is wanted.
-pub(crate) fn seek(size: u64, chunk_size: u64, offset: u64, what: Seek, is_hole: impl Fn(u64) -> bool) -> Option<u64> {
+pub(crate) fn seek(
+    size: u64,
+    chunk_size: u64,
+    offset: u64,
+    what: Seek,
+    is_hole: impl Fn(u64) -> bool,
+) -> Option<u64> {
     if offset >= size {
         return None;
     }
@@ -40,7 +46,11 @@ mod tests {
         assert_eq!(at(31, Seek::Hole), Some(45), "the end");
         assert_eq!(at(45, Seek::Hole), None);
         assert_eq!(at(45, Seek::Data), None);
-        assert_eq!(seek(20, 10, 3, Seek::Data, |_| true), None, "nothing but a hole");
+        assert_eq!(
+            seek(20, 10, 3, Seek::Data, |_| true),
+            None,
+            "nothing but a hole"
+        );
         assert_eq!(seek(0, 10, 0, Seek::Hole, |_| true), None);
     }
 }

@@ -58,11 +58,16 @@ struct Density {
 impl Density {
     /// Notes the read `offset..end` of a stream that has come to `next`.
     fn note(&mut self, next: u64, offset: u64, end: u64) {
-        let (first, behind, reached) = (offset / BLOCK, end.div_ceil(BLOCK), next.div_ceil(BLOCK));
+        let first = offset / BLOCK;
+        let behind = end.div_ceil(BLOCK);
+        let reached = next.div_ceil(BLOCK);
         self.skipped += first.saturating_sub(reached);
         self.read += behind.saturating_sub(first.max(reached));
         // The kernel's read-ahead arrives out of order, so this may be what seemed to be skipped.
-        let late = behind.min(next / BLOCK).saturating_sub(first).min(self.skipped);
+        let late = behind
+            .min(next / BLOCK)
+            .saturating_sub(first)
+            .min(self.skipped);
         self.skipped -= late;
         self.read += late;
         if self.read + self.skipped >= FADE_BLOCKS {
@@ -98,14 +103,28 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// A stream before its first read.
     fn new(next: u64, ahead: u64, min: u64, max: u64) -> Self {
-        Self { next, streak: 0, used: 0, density: Density::default(), run: 0, ahead, window: min, min, max }
+        Self {
+            next,
+            streak: 0,
+            used: 0,
+            density: Density::default(),
+            run: 0,
+            ahead,
+            window: min,
+            min,
+            max,
+        }
     }
 
     fn advance(&mut self, offset: u64, end: u64, at_hand: bool, used: u64) -> Pattern {
         self.used = used;
         // Nothing was skipped before the first read. And what was fetched ahead was fetched for good reason: several threads
         // may take turns at reading pieces of the file.
-        let next = if self.streak == 0 || at_hand && offset > self.next { offset } else { self.next };
+        let next = if self.streak == 0 || at_hand && offset > self.next {
+            offset
+        } else {
+            self.next
+        };
         self.density.note(next, offset, end);
         self.run = self.run.saturating_add(end - offset);
         if end > self.next {
@@ -113,10 +132,16 @@ impl Cursor {
             self.streak = self.streak.saturating_add(1);
         }
         if self.density.is_sparse() {
-            (self.run, self.ahead, self.window) = (0, AHEAD_ELSEWHERE, self.min);
+            self.run = 0;
+            self.ahead = AHEAD_ELSEWHERE;
+            self.window = self.min;
             return Pattern::Random;
         }
-        if self.streak <= 1 { Pattern::First } else { Pattern::Sequential }
+        if self.streak <= 1 {
+            Pattern::First
+        } else {
+            Pattern::Sequential
+        }
     }
 
     /// Whether bytes should be fetched ahead.
@@ -145,7 +170,8 @@ impl Cursor {
     }
 
     fn is_near(&self, offset: u64) -> bool {
-        offset.saturating_add(KEEP_BEHIND_BYTES) >= self.next && offset <= self.next.saturating_add(SKIP_BYTES_MAX)
+        offset.saturating_add(KEEP_BEHIND_BYTES) >= self.next
+            && offset <= self.next.saturating_add(SKIP_BYTES_MAX)
     }
 
     /// Whether the stream may still need bytes of `start..end`. If memory is scarce, nothing before the read position
@@ -193,7 +219,9 @@ impl Streams {
         let Self { cursors, reads, .. } = self;
         let distance = |cursor: &Cursor| cursor.next.abs_diff(offset);
         let nearest = (0..cursors.len())
-            .filter(|at| cursors[*at].is_near(offset) || at_hand && cursors[*at].wants(offset, end, false))
+            .filter(|at| {
+                cursors[*at].is_near(offset) || at_hand && cursors[*at].wants(offset, end, false)
+            })
             .min_by_key(|at| distance(&cursors[*at]));
         if let Some(at) = nearest {
             let mut cursor = cursors.remove(at);
@@ -202,7 +230,11 @@ impl Streams {
             self.drop_ended();
             return pattern;
         }
-        if let Some(at) = self.elsewhere.iter().position(|last| last.abs_diff(offset) <= BEGIN_GAP_BYTES_MAX) {
+        if let Some(at) = self
+            .elsewhere
+            .iter()
+            .position(|last| last.abs_diff(offset) <= BEGIN_GAP_BYTES_MAX)
+        {
             self.elsewhere.remove(at);
             let mut cursor = Cursor::new(offset, AHEAD_ELSEWHERE, self.min, self.max);
             cursor.advance(offset, end, at_hand, self.reads);
@@ -220,16 +252,20 @@ impl Streams {
 
     /// Drops ended streams. The current one stays; a stream that was never read goes as soon as there is another.
     fn drop_ended(&mut self) {
-        let (reads, last) = (self.reads, self.current().used);
-        self.cursors
-            .retain(|cursor| cursor.used == last || cursor.streak > 0 && reads - cursor.used <= ENDED_AFTER_READS);
+        let reads = self.reads;
+        let last = self.current().used;
+        self.cursors.retain(|cursor| {
+            cursor.used == last || cursor.streak > 0 && reads - cursor.used <= ENDED_AFTER_READS
+        });
         let surplus = self.cursors.len().saturating_sub(STREAMS_MAX);
         self.cursors.drain(..surplus);
     }
 
     /// Whether any stream may still need bytes of `start..end`.
     pub(crate) fn want(&self, start: u64, end: u64, is_scarce: bool) -> bool {
-        self.cursors.iter().any(|cursor| cursor.wants(start, end, is_scarce))
+        self.cursors
+            .iter()
+            .any(|cursor| cursor.wants(start, end, is_scarce))
     }
 }
 
@@ -257,7 +293,10 @@ mod tests {
         let mut streams = streams();
         streams.observe(0, MIB, false);
         for offset in [2 * MIB, MIB, 3 * MIB, 5 * MIB / 2] {
-            assert_eq!(streams.observe(offset, offset + MIB, false), Pattern::Sequential);
+            assert_eq!(
+                streams.observe(offset, offset + MIB, false),
+                Pattern::Sequential
+            );
         }
         assert!(streams.want(2 * MIB, 3 * MIB, false) && !streams.want(0, 2 * MIB, false));
         assert!(!streams.want(2 * MIB, 4 * MIB, true), "it has passed that");
@@ -268,11 +307,25 @@ mod tests {
         let mut streams = streams();
         streams.observe(0, MIB, false);
         streams.observe(MIB, 2 * MIB, false);
-        assert_eq!(streams.observe(100 * MIB, 101 * MIB, false), Pattern::Random);
-        assert_eq!(streams.observe(2 * MIB, 3 * MIB, false), Pattern::Sequential, "the old one goes on");
-        assert_eq!(streams.observe(101 * MIB, 102 * MIB, false), Pattern::Sequential);
+        assert_eq!(
+            streams.observe(100 * MIB, 101 * MIB, false),
+            Pattern::Random
+        );
+        assert_eq!(
+            streams.observe(2 * MIB, 3 * MIB, false),
+            Pattern::Sequential,
+            "the old one goes on"
+        );
+        assert_eq!(
+            streams.observe(101 * MIB, 102 * MIB, false),
+            Pattern::Sequential
+        );
         assert!(streams.want(102 * MIB, 103 * MIB, false) && streams.want(3 * MIB, 4 * MIB, false));
-        assert_eq!(streams.observe(3 * MIB, 4 * MIB, true), Pattern::Sequential, "both are there");
+        assert_eq!(
+            streams.observe(3 * MIB, 4 * MIB, true),
+            Pattern::Sequential,
+            "both are there"
+        );
         assert_eq!(streams.current().next, 4 * MIB);
     }
 
@@ -284,13 +337,26 @@ mod tests {
             for stream in 1..=STREAMS_MAX as u64 {
                 let at = place(stream, read);
                 let pattern = streams.observe(at, at + 128 * 1024, read > 2);
-                assert_eq!(pattern, if read == 0 { Pattern::Random } else { Pattern::Sequential }, "{stream} {read}");
+                assert_eq!(
+                    pattern,
+                    if read == 0 {
+                        Pattern::Random
+                    } else {
+                        Pattern::Sequential
+                    },
+                    "{stream} {read}"
+                );
                 if read == 100 {
                     streams.current().starved();
                 }
             }
         }
-        assert!(streams.cursors.iter().all(|cursor| cursor.window() == 8 * MIB));
+        assert!(
+            streams
+                .cursors
+                .iter()
+                .all(|cursor| cursor.window() == 8 * MIB)
+        );
         assert_eq!(streams.cursors.len(), STREAMS_MAX);
     }
 
@@ -330,7 +396,8 @@ mod tests {
     /// Reads `len` bytes at each of `offsets`, and waits each time. Returns the number of reads that were not random,
     /// and the largest window.
     fn read(streams: &mut Streams, offsets: impl Iterator<Item = u64>, len: u64) -> (usize, u64) {
-        let (mut streamed, mut window) = (0, 0);
+        let mut streamed = 0;
+        let mut window = 0;
         for offset in offsets {
             if streams.observe(offset, offset + len, false) == Pattern::Sequential {
                 streamed += 1;
@@ -343,12 +410,22 @@ mod tests {
 
     #[test]
     fn small_reads_far_from_each_other_fetch_nothing_ahead() {
-        assert_eq!(read(&mut streams(), (0..1000).map(|read| read * MIB / 2), 4 << 10), (0, 0));
+        assert_eq!(
+            read(
+                &mut streams(),
+                (0..1000).map(|read| read * MIB / 2),
+                4 << 10
+            ),
+            (0, 0)
+        );
         // Headers of files of 20 to 900 KB in an archive.
         let sizes = (0..1000_u64).map(|file| 20_000 + file * 355_761 % 880_000);
         let headers = sizes.scan(0, |at, size| Some(std::mem::replace(at, *at + size)));
         let (streamed, window) = read(&mut streams(), headers, 10 << 10);
-        assert!(streamed < 100 && window <= MIB, "{streamed} reads, {window} bytes");
+        assert!(
+            streamed < 100 && window <= MIB,
+            "{streamed} reads, {window} bytes"
+        );
     }
 
     #[test]
@@ -362,8 +439,15 @@ mod tests {
 
     #[test]
     fn gaps_smaller_than_a_block_do_not_count() {
-        let (streamed, _) = read(&mut streams(), (0..1000).map(|read| read * (32 << 10)), 1 << 10);
-        assert_eq!(streamed, 999, "a random read would fetch the same blocks, one after the other");
+        let (streamed, _) = read(
+            &mut streams(),
+            (0..1000).map(|read| read * (32 << 10)),
+            1 << 10,
+        );
+        assert_eq!(
+            streamed, 999,
+            "a random read would fetch the same blocks, one after the other"
+        );
     }
 
     #[test]
@@ -371,12 +455,17 @@ mod tests {
         for len in [4 << 10, 128 << 10, MIB] {
             let mut streams = streams();
             let reads = 4 * MIB / len;
-            assert_eq!(read(&mut streams, (0..reads).map(|read| read * len), len).0 as u64, reads - 1);
+            assert_eq!(
+                read(&mut streams, (0..reads).map(|read| read * len), len).0 as u64,
+                reads - 1
+            );
             assert_eq!(streams.current().window(), 16 * MIB, "{len}");
         }
         // The kernel sends requests from several threads.
         let mut streams = streams();
-        let order = (0..100).flat_map(|eight| [3, 0, 1, 2, 7, 4, 6, 5].map(|read| (eight * 8 + read) * (128 << 10)));
+        let order = (0..100).flat_map(|eight| {
+            [3, 0, 1, 2, 7, 4, 6, 5].map(|read| (eight * 8 + read) * (128 << 10))
+        });
         let (streamed, window) = read(&mut streams, order, 128 << 10);
         assert!(streamed > 790 && window == 32 * MIB, "{streamed}, {window}");
     }
@@ -384,15 +473,18 @@ mod tests {
     #[test]
     fn threads_that_take_turns_at_pieces_of_a_file_stream() {
         // Four threads each take the next 4 MiB, and read them in requests of 128 KiB.
-        let (piece, len) = (4 * MIB, 128 << 10);
+        let piece = 4 * MIB;
+        let len = 128 << 10;
         let rounds = (0..10).flat_map(|round| (0..piece / len).map(move |read| (round, read)));
-        let offsets =
-            rounds.flat_map(|(round, read)| (0..4).map(move |thread| (round * 4 + thread) * piece + read * len));
+        let offsets = rounds.flat_map(|(round, read)| {
+            (0..4).map(move |thread| (round * 4 + thread) * piece + read * len)
+        });
         let mut streams = streams();
         let total = offsets.clone().count();
         let mut random = 0;
         for (number, offset) in offsets.enumerate() {
-            random += usize::from(streams.observe(offset, offset + len, number > 8) == Pattern::Random);
+            random +=
+                usize::from(streams.observe(offset, offset + len, number > 8) == Pattern::Random);
         }
         assert!(random <= 8, "{random} of {total}");
     }
@@ -401,7 +493,11 @@ mod tests {
     fn a_sparse_stream_that_goes_on_without_gaps_is_sequential_again() {
         let mut streams = streams();
         read(&mut streams, (0..100).map(|read| read * MIB / 2), 4 << 10);
-        let (streamed, window) = read(&mut streams, (400..800).map(|read| read * (128 << 10)), 128 << 10);
+        let (streamed, window) = read(
+            &mut streams,
+            (400..800).map(|read| read * (128 << 10)),
+            128 << 10,
+        );
         assert!(streamed > 360 && window == 32 * MIB, "{streamed}, {window}");
     }
 }

@@ -84,14 +84,25 @@ pub async fn clone_tree(
         return Ok(sum);
     }
     let mut done = Vec::new();
-    let mut waiting = vec![Directory { place: None, attr: original.attr, copy: top }];
+    let mut waiting = vec![Directory {
+        place: None,
+        attr: original.attr,
+        copy: top,
+    }];
     while let Some(mut directory) = waiting.pop() {
         let mut after = Vec::new();
         while let Some(page) = directory.list(dfs, &after).await? {
             let mut flying = JoinSet::new();
             for entry in page.entries {
                 after.clone_from(&entry.name);
-                let DirEntry { name, attr: Some(attr), .. } = entry else { continue };
+                let DirEntry {
+                    name,
+                    attr: Some(attr),
+                    ..
+                } = entry
+                else {
+                    continue;
+                };
                 if attr.ino == top {
                     continue;
                 }
@@ -100,7 +111,12 @@ pub async fn clone_tree(
                     sum.add(cloned);
                     waiting.extend(found);
                 }
-                flying.spawn(clone_entry(dfs.clone(), (directory.attr.ino, name), attr, directory.copy));
+                flying.spawn(clone_entry(
+                    dfs.clone(),
+                    (directory.attr.ino, name),
+                    attr,
+                    directory.copy,
+                ));
             }
             while !flying.is_empty() {
                 let (cloned, found) = joined(&mut flying).await?;
@@ -134,15 +150,27 @@ async fn joined(flying: &mut JoinSet<Outcome>) -> Outcome {
 /// Clones the entry at `place`, which was listed with `attr`, into the directory `to`. Returns a directory, so that its
 /// entries are cloned too.
 async fn clone_entry(dfs: Dfs, place: (InodeId, Vec<u8>), attr: Attr, to: InodeId) -> Outcome {
-    let Some(original) = Original::find(&dfs, &place, attr).await? else { return Ok(Default::default()) };
+    let Some(original) = Original::find(&dfs, &place, attr).await? else {
+        return Ok(Default::default());
+    };
     let (copy, cloned) = original.copy(&dfs, to, &place.1).await?;
     let attr = original.attr;
     let is_directory = attr.kind == FileKind::Directory;
-    Ok((cloned, is_directory.then_some(Directory { place: Some(place), attr, copy })))
+    Ok((
+        cloned,
+        is_directory.then_some(Directory {
+            place: Some(place),
+            attr,
+            copy,
+        }),
+    ))
 }
 
 fn replaced_often(name: &[u8]) -> Error {
-    let message = format!("others keep replacing \"{}\": clone it again later", name.escape_ascii());
+    let message = format!(
+        "others keep replacing \"{}\": clone it again later",
+        name.escape_ascii()
+    );
     Error::new(ErrorCode::Io, message)
 }
 
@@ -154,23 +182,34 @@ impl Directory {
                 Err(error) if error.code == ErrorCode::NotFound => error,
                 page => return page.map(Some),
             };
-            let Some((parent, name)) = &self.place else { return Err(gone) };
+            let Some((parent, name)) = &self.place else {
+                return Err(gone);
+            };
             match dfs.lookup_published(*parent, name).await? {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
                 Some(_) => {
-                    let message = format!("\"{}\" is no longer a directory: clone again", name.escape_ascii());
+                    let message = format!(
+                        "\"{}\" is no longer a directory: clone again",
+                        name.escape_ascii()
+                    );
                     return Err(Error::new(ErrorCode::Io, message));
                 }
                 None => return Ok(None),
             }
         }
-        Err(replaced_often(self.place.as_ref().map_or(b"", |(_, name)| name)))
+        Err(replaced_often(
+            self.place.as_ref().map_or(b"", |(_, name)| name),
+        ))
     }
 }
 
 impl Original {
     /// Reads the entry that was listed with `attr`, or the one that has replaced it; `None` if the name is gone.
-    async fn find(dfs: &Dfs, (parent, name): &(InodeId, Vec<u8>), mut attr: Attr) -> Result<Option<Self>, Error> {
+    async fn find(
+        dfs: &Dfs,
+        (parent, name): &(InodeId, Vec<u8>),
+        mut attr: Attr,
+    ) -> Result<Option<Self>, Error> {
         for _ in 0..ROUNDS_MAX {
             match Self::read(dfs, attr).await {
                 Err(error) if error.code == ErrorCode::NotFound => {}
@@ -185,7 +224,8 @@ impl Original {
     }
 
     async fn read(dfs: &Dfs, mut attr: Attr) -> Result<Self, Error> {
-        let (mut reader, mut target) = (None, Vec::new());
+        let mut reader = None;
+        let mut target = Vec::new();
         match attr.kind {
             FileKind::File if attr.file_id.is_some() => {
                 let opened = dfs.open_reader(attr.ino).await?;
@@ -197,35 +237,95 @@ impl Original {
             _ => {}
         }
         let mut xattrs = Vec::new();
-        for name in dfs.listxattr(attr.ino).await?.into_iter().filter(|name| !name.starts_with(DERIVED_PREFIX)) {
+        for name in dfs
+            .listxattr(attr.ino)
+            .await?
+            .into_iter()
+            .filter(|name| !name.starts_with(DERIVED_PREFIX))
+        {
             let value = dfs.getxattr(attr.ino, &name).await?;
             xattrs.push((name, value));
         }
-        Ok(Self { attr, reader, target, xattrs })
+        Ok(Self {
+            attr,
+            reader,
+            target,
+            xattrs,
+        })
     }
 
     /// Makes the copy `name` in directory `parent`, a directory without its entries.
-    async fn copy(&self, dfs: &Dfs, parent: InodeId, name: &[u8]) -> Result<(InodeId, Cloned), Error> {
-        let Attr { kind, mode, uid, gid, rdev, .. } = self.attr;
+    async fn copy(
+        &self,
+        dfs: &Dfs,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<(InodeId, Cloned), Error> {
+        let Attr {
+            kind,
+            mode,
+            uid,
+            gid,
+            rdev,
+            ..
+        } = self.attr;
         let made = match kind {
             FileKind::File => return self.copy_file(dfs, parent, name).await,
             FileKind::Directory => dfs.mkdir(parent, name, mode, uid, gid).await?,
             FileKind::Symlink => dfs.symlink(parent, name, &self.target, uid, gid).await?,
-            _ => dfs.mknod(parent, name, NewNode { kind, mode, uid, gid, rdev }).await?,
+            _ => {
+                dfs.mknod(
+                    parent,
+                    name,
+                    NewNode {
+                        kind,
+                        mode,
+                        uid,
+                        gid,
+                        rdev,
+                    },
+                )
+                .await?
+            }
         };
         self.copy_xattrs(dfs, made.ino).await?;
         if kind == FileKind::Directory {
-            return Ok((made.ino, Cloned { directories: 1, ..Cloned::default() }));
+            return Ok((
+                made.ino,
+                Cloned {
+                    directories: 1,
+                    ..Cloned::default()
+                },
+            ));
         }
         dfs.setattr(made.ino, times(&self.attr)).await?;
-        Ok((made.ino, Cloned { others: 1, ..Cloned::default() }))
+        Ok((
+            made.ino,
+            Cloned {
+                others: 1,
+                ..Cloned::default()
+            },
+        ))
     }
 
-    async fn copy_file(&self, dfs: &Dfs, parent: InodeId, name: &[u8]) -> Result<(InodeId, Cloned), Error> {
-        let file = NewFile { mode: self.attr.mode, uid: self.attr.uid, gid: self.attr.gid, exclusive: true };
+    async fn copy_file(
+        &self,
+        dfs: &Dfs,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<(InodeId, Cloned), Error> {
+        let file = NewFile {
+            mode: self.attr.mode,
+            uid: self.attr.uid,
+            gid: self.attr.gid,
+            exclusive: true,
+        };
         let created = dfs.create(parent, name, file).await?;
         let writer = dfs.open_new_writer(&created).await?;
-        let mut cloned = Cloned { files: 1, ..Cloned::default() };
+        let mut cloned = Cloned {
+            files: 1,
+            ..Cloned::default()
+        };
         if let Some(reader) = &self.reader {
             fill(reader, &writer, &mut cloned).await?;
         }
@@ -258,5 +358,9 @@ async fn fill(reader: &Reader, writer: &Writer, cloned: &mut Cloned) -> Result<(
 }
 
 fn times(attr: &Attr) -> SetAttr {
-    SetAttr { atime: Some(SetTime::At(attr.atime_ns)), mtime: Some(SetTime::At(attr.mtime_ns)), ..SetAttr::default() }
+    SetAttr {
+        atime: Some(SetTime::At(attr.atime_ns)),
+        mtime: Some(SetTime::At(attr.mtime_ns)),
+        ..SetAttr::default()
+    }
 }

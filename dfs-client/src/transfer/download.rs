@@ -7,7 +7,9 @@ use std::{
     os::{
         fd::AsFd as _,
         unix::ffi::OsStrExt as _,
-        unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
+        unix::fs::{
+            FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
+        },
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -39,7 +41,10 @@ struct Destination {
 /// Whether `out` is the standard output of this process.
 #[must_use]
 pub fn is_stdout(out: &Path) -> bool {
-    let own = io::stdout().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata());
+    let own = io::stdout()
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|fd| File::from(fd).metadata());
     matches!((fs::metadata(out), own), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
@@ -48,7 +53,10 @@ impl Destination {
     fn open(out: &Path, mode: u32) -> Result<Self, Error> {
         if is_stdout(out) {
             // Standard output may be a file to which others write too, so it must not be replaced.
-            let own = io::stdout().as_fd().try_clone_to_owned().map_err(|e| local("writing to", out, &e))?;
+            let own = io::stdout()
+                .as_fd()
+                .try_clone_to_owned()
+                .map_err(|e| local("writing to", out, &e))?;
             return Ok(Self::direct(own.into(), out));
         }
         let (target, replaced) = match fs::metadata(out) {
@@ -58,15 +66,23 @@ impl Destination {
             }
             // A pipe or device, like /dev/null, gets the bytes directly and must not be replaced by a file.
             Ok(meta) if !meta.is_file() => {
-                let opened = OpenOptions::new().write(true).open(out).map_err(|e| local("opening", out, &e))?;
+                let opened = OpenOptions::new()
+                    .write(true)
+                    .open(out)
+                    .map_err(|e| local("opening", out, &e))?;
                 return Ok(Self::direct(opened, out));
             }
             // If `out` is a symbolic link, the link stays and its target is replaced.
-            Ok(meta) => (fs::canonicalize(out).map_err(|e| local("looking for", out, &e))?, Some(meta)),
+            Ok(meta) => (
+                fs::canonicalize(out).map_err(|e| local("looking for", out, &e))?,
+                Some(meta),
+            ),
             // Everything would be downloaded before the renaming fails.
             Err(_) if out.as_os_str().as_bytes().ends_with(b"/") => {
-                let message =
-                    format!("{} is not there: create the directory, and name the file to write", out.display());
+                let message = format!(
+                    "{} is not there: create the directory, and name the file to write",
+                    out.display()
+                );
                 return Err(Error::local(ErrorCode::NotFound, message));
             }
             Err(_) => (out.to_owned(), None),
@@ -74,14 +90,32 @@ impl Destination {
         let path = target.with_file_name(format!(".dfs-download-{:08x}", rand::random::<u32>()));
         // The umask applies to a new file. One that replaces another gets its permissions at the end, and is private
         // until then.
-        let mode = if replaced.is_some() { 0o600 } else { mode & MODE_BITS };
-        let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
+        let mode = if replaced.is_some() {
+            0o600
+        } else {
+            mode & MODE_BITS
+        };
+        let opened = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&path);
         let file = Arc::new(opened.map_err(|e| local("creating", &path, &e))?);
-        Ok(Self { file, path, target: Some(target), replaced })
+        Ok(Self {
+            file,
+            path,
+            target: Some(target),
+            replaced,
+        })
     }
 
     fn direct(file: File, out: &Path) -> Self {
-        Self { file: Arc::new(file), path: out.to_owned(), target: None, replaced: None }
+        Self {
+            file: Arc::new(file),
+            path: out.to_owned(),
+            target: None,
+            replaced: None,
+        }
     }
 
     /// The next bytes to write from `done` on. A file keeps its holes, a pipe needs every byte.
@@ -110,8 +144,10 @@ impl Destination {
     /// The work that completes the file, which has `size` bytes. It leaves `self` to the caller, which removes the
     /// temporary file even if the user interrupts while a large file is synced.
     fn completion(&self, size: u64) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
-        let (file, path) = (self.file.clone(), self.path.clone());
-        let (target, replaced) = (self.target.clone(), self.replaced.clone());
+        let file = self.file.clone();
+        let path = self.path.clone();
+        let target = self.target.clone();
+        let replaced = self.replaced.clone();
         move || {
             let Some(target) = target else {
                 return match file.sync_all() {
@@ -121,9 +157,11 @@ impl Destination {
                 };
             };
             // There may be a hole at the end.
-            file.set_len(size).map_err(|e| local("writing", &path, &e))?;
+            file.set_len(size)
+                .map_err(|e| local("writing", &path, &e))?;
             if let Some(replaced) = &replaced {
-                keep_access(&file, replaced).map_err(|e| local("setting the permissions of", &path, &e))?;
+                keep_access(&file, replaced)
+                    .map_err(|e| local("setting the permissions of", &path, &e))?;
             }
             file.sync_all().map_err(|e| local("syncing", &path, &e))?;
             durable::rename(&path, &target).map_err(|e| local("renaming to", &target, &e))
@@ -174,24 +212,37 @@ pub async fn download(
 ) -> Result<Attr, Error> {
     let attr = dfs.resolve(remote).await?;
     if attr.kind != FileKind::File {
-        let code = if attr.kind == FileKind::Directory { ErrorCode::IsDirectory } else { ErrorCode::InvalidArgument };
-        return Err(Error::new(code, format!("\"{}\" is not a regular file", remote.escape_ascii())));
+        let code = if attr.kind == FileKind::Directory {
+            ErrorCode::IsDirectory
+        } else {
+            ErrorCode::InvalidArgument
+        };
+        return Err(Error::new(
+            code,
+            format!("\"{}\" is not a regular file", remote.escape_ascii()),
+        ));
     }
     let reader = dfs.open_reader(attr.ino).await?;
-    let (out, mode) = (out.to_owned(), attr.mode);
+    let out = out.to_owned();
+    let mode = attr.mode;
     let mut destination = blocking(move || Destination::open(&out, mode)).await?;
-    let (mut done, total) = (0, reader.size());
+    let mut done = 0;
+    let total = reader.size();
     progress(0, total);
     let is_file = destination.target.is_some();
     while done < total {
         let data = destination.next_data(&reader, done);
         done = data.start;
         while done < data.end {
-            let len = usize::try_from(data.end - done).map_or(STEP_BYTES, |left| left.min(STEP_BYTES));
+            let len =
+                usize::try_from(data.end - done).map_or(STEP_BYTES, |left| left.min(STEP_BYTES));
             let pieces = reader.read_at(done, len).await?;
-            let (file, path) = (destination.file.clone(), destination.path.clone());
-            let write =
-                move || Destination::write(&file, is_file, &pieces, done).map_err(|e| local("writing", &path, &e));
+            let file = destination.file.clone();
+            let path = destination.path.clone();
+            let write = move || {
+                Destination::write(&file, is_file, &pieces, done)
+                    .map_err(|e| local("writing", &path, &e))
+            };
             done = blocking(write).await?;
             progress(done, total);
         }

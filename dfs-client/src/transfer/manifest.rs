@@ -99,7 +99,10 @@ impl Head {
             local_text: full.as_os_str().as_bytes().escape_ascii().to_string(),
             local: full,
             size: meta.len(),
-            mtime_ns: meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec()),
+            mtime_ns: meta
+                .mtime()
+                .saturating_mul(1_000_000_000)
+                .saturating_add(meta.mtime_nsec()),
             inode: meta.ino(),
             remote: remote.escape_ascii().to_string(),
             cluster_id,
@@ -116,14 +119,22 @@ pub fn path(dir: &Path, local: &Path, remote: &[u8]) -> PathBuf {
     let mut key = local.as_os_str().as_bytes().to_vec();
     key.push(0);
     key.extend_from_slice(remote);
-    let hash: String = checksum::sha256(&key)[..12].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash: String = checksum::sha256(&key)[..12]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     dir.join(format!("upload-{hash}.json"))
 }
 
 /// Whether the manifest at `path` lists a stored chunk, so that its upload can be resumed.
 #[must_use]
 pub fn lists_chunks(path: &Path) -> bool {
-    File::open(path).is_ok_and(|file| BufReader::new(file).lines().nth(1).is_some_and(|line| line.is_ok()))
+    File::open(path).is_ok_and(|file| {
+        BufReader::new(file)
+            .lines()
+            .nth(1)
+            .is_some_and(|line| line.is_ok())
+    })
 }
 
 impl Manifest {
@@ -134,7 +145,11 @@ impl Manifest {
     /// `WrongCluster` if the earlier run was an upload to another cluster, where it can still be resumed; the manifest
     /// of the earlier run cannot be read.
     pub(super) fn open(path: &Path, head: &Head, resume: bool) -> Result<(Self, Earlier), Error> {
-        let earlier = if resume { read(path, head)? } else { Earlier::default() };
+        let earlier = if resume {
+            read(path, head)?
+        } else {
+            Earlier::default()
+        };
         let Earlier { stored, owners, .. } = &earlier;
         let write = || -> io::Result<File> {
             if let Some(dir) = path.parent() {
@@ -149,7 +164,13 @@ impl Manifest {
             OpenOptions::new().append(true).open(path)
         };
         let file = write().map_err(|error| give_up(path, &error)).ok();
-        Ok((Self { path: path.to_owned(), file }, earlier))
+        Ok((
+            Self {
+                path: path.to_owned(),
+                file,
+            },
+            earlier,
+        ))
     }
 
     /// Adds a stored chunk durably, if the manifest can be written.
@@ -216,7 +237,10 @@ pub(super) struct Earlier {
 
 impl Earlier {
     fn none(remark: String) -> Self {
-        Self { remark: Some(remark), ..Self::default() }
+        Self {
+            remark: Some(remark),
+            ..Self::default()
+        }
     }
 }
 
@@ -227,7 +251,10 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return anew(format!("no interrupted upload of {} to this name is known ({shown})", head.local.display()));
+            return anew(format!(
+                "no interrupted upload of {} to this name is known ({shown})",
+                head.local.display()
+            ));
         }
         Err(error) => return Err(local("reading the manifest", path, &error)),
     };
@@ -242,7 +269,10 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
         Err(error) => return anew(format!("the manifest {shown} is damaged ({error})")),
     };
     if before.version != FORMAT_VERSION {
-        return anew(format!("the manifest {shown} has version {}, known is {FORMAT_VERSION}", before.version));
+        return anew(format!(
+            "the manifest {shown} has version {}, known is {FORMAT_VERSION}",
+            before.version
+        ));
     }
     if before.cluster_id != head.cluster_id {
         let message = format!(
@@ -251,11 +281,15 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
         );
         return Err(Error::new(ErrorCode::WrongCluster, message));
     }
-    if before.chunk_size != head.chunk_size || (&before.local_text, &before.remote) != (&head.local_text, &head.remote)
+    if before.chunk_size != head.chunk_size
+        || (&before.local_text, &before.remote) != (&head.local_text, &head.remote)
     {
-        return anew(format!("the manifest {shown} is of an upload of another file or chunk size"));
+        return anew(format!(
+            "the manifest {shown} is of an upload of another file or chunk size"
+        ));
     }
-    let (mut stored, mut owners) = (Vec::new(), HashMap::new());
+    let mut stored = Vec::new();
+    let mut owners = HashMap::new();
     for (index, chunk, owner) in lines.map_while(|line| parse(&line.ok()?, head)) {
         owners.insert(chunk.id, owner);
         stored.push((index, chunk));
@@ -268,7 +302,11 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
             changes.join(", ")
         )
     });
-    Ok(Earlier { stored, owners, remark })
+    Ok(Earlier {
+        stored,
+        owners,
+        remark,
+    })
 }
 
 fn parse(line: &str, head: &Head) -> Option<(u64, ChunkRef, FileId)> {
@@ -317,7 +355,10 @@ mod tests {
         let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let (manifest, earlier) = Manifest::open(&path, &head, true).expect("opens");
-        assert_eq!((earlier.stored, earlier.remark), (vec![(0, chunk(1, 100))], None));
+        assert_eq!(
+            (earlier.stored, earlier.remark),
+            (vec![(0, chunk(1, 100))], None)
+        );
         fs::remove_file(&path).expect("another upload is done first");
         manifest.remove().expect("removed already");
     }
@@ -328,7 +369,10 @@ mod tests {
         let (mut manifest, before) = Manifest::open(&path, &head, true).expect("opens");
         assert!(!lists_chunks(&path));
         assert!(
-            before.stored.is_empty() && before.remark.is_some_and(|remark| remark.contains("no interrupted upload"))
+            before.stored.is_empty()
+                && before
+                    .remark
+                    .is_some_and(|remark| remark.contains("no interrupted upload"))
         );
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(2, FileId([1; 16]), &chunk(2, 50));
@@ -337,10 +381,17 @@ mod tests {
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
         let (manifest, earlier) = Manifest::open(&path, &head, true).expect("opens");
-        assert_eq!((earlier.stored, earlier.remark), (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None));
+        assert_eq!(
+            (earlier.stored, earlier.remark),
+            (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None)
+        );
         let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
         assert_eq!(earlier.stored.len(), 2, "rewritten whole");
-        assert_eq!(earlier.owners, [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(), "with their owners");
+        assert_eq!(
+            earlier.owners,
+            [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(),
+            "with their owners"
+        );
         manifest.remove().expect("removes");
     }
 
@@ -349,7 +400,12 @@ mod tests {
         let (_dir, path, head) = setup();
         let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let file = manifest.file.replace(OpenOptions::new().write(true).open("/dev/full").expect("exists"));
+        let file = manifest.file.replace(
+            OpenOptions::new()
+                .write(true)
+                .open("/dev/full")
+                .expect("exists"),
+        );
         manifest.add(1, FileId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
         manifest.add(2, FileId([1; 16]), &chunk(3, 50));
@@ -363,9 +419,18 @@ mod tests {
         let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(1, FileId([1; 16]), &chunk(1, 99));
-        let changed = Head { mtime_ns: head.mtime_ns + 1, inode: 7, size: 260, ..head.clone() };
+        let changed = Head {
+            mtime_ns: head.mtime_ns + 1,
+            inode: 7,
+            size: 260,
+            ..head.clone()
+        };
         let (_, earlier) = Manifest::open(&path, &changed, true).expect("opens");
-        assert_eq!(earlier.stored, [(0, chunk(1, 100))], "a chunk of a length that its slot cannot have ends the list");
+        assert_eq!(
+            earlier.stored,
+            [(0, chunk(1, 100))],
+            "a chunk of a length that its slot cannot have ends the list"
+        );
         let remark = earlier.remark.expect("it is told");
         for word in ["260 bytes, were 250", "modification time", "another inode"] {
             assert!(remark.contains(word), "{remark}");
@@ -377,11 +442,24 @@ mod tests {
         let (_dir, path, head) = setup();
         let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let elsewhere = Head { cluster_id: "d".into(), ..head.clone() };
+        let elsewhere = Head {
+            cluster_id: "d".into(),
+            ..head.clone()
+        };
         let error = Manifest::open(&path, &elsewhere, true).expect_err("another cluster");
         assert_eq!(error.code, ErrorCode::WrongCluster);
-        assert!(error.message.contains("to cluster c, this is cluster d"), "{error}");
-        assert_eq!(Manifest::open(&path, &head, true).expect("opens").1.stored.len(), 1);
+        assert!(
+            error.message.contains("to cluster c, this is cluster d"),
+            "{error}"
+        );
+        assert_eq!(
+            Manifest::open(&path, &head, true)
+                .expect("opens")
+                .1
+                .stored
+                .len(),
+            1
+        );
     }
 
     #[test]
@@ -398,10 +476,27 @@ mod tests {
             let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
             assert!(earlier.stored.is_empty());
             let remark = earlier.remark.expect("it is told");
-            assert!(remark.contains(word) && remark.contains("everything is sent"), "{remark}");
+            assert!(
+                remark.contains(word) && remark.contains("everything is sent"),
+                "{remark}"
+            );
         }
-        drop(Manifest::open(&path, &Head { version: 9, ..head.clone() }, false).expect("opens"));
+        drop(
+            Manifest::open(
+                &path,
+                &Head {
+                    version: 9,
+                    ..head.clone()
+                },
+                false,
+            )
+            .expect("opens"),
+        );
         let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
-        assert!(earlier.remark.is_some_and(|remark| remark.contains("version 9")));
+        assert!(
+            earlier
+                .remark
+                .is_some_and(|remark| remark.contains("version 9"))
+        );
     }
 }

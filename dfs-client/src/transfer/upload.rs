@@ -105,8 +105,11 @@ pub async fn upload(
     progress: impl Fn(u64, u64) + Send + Sync,
 ) -> Result<Uploaded, Error> {
     dfs.shared.cluster.session().await?;
-    let (cluster_id, chunk_size) = (dfs.cluster_id().to_string(), dfs.settings().chunk_size);
-    let (source, target, dir) = (local.to_owned(), remote.to_vec(), manifest_dir.to_owned());
+    let cluster_id = dfs.cluster_id().to_string();
+    let chunk_size = dfs.settings().chunk_size;
+    let source = local.to_owned();
+    let target = remote.to_vec();
+    let dir = manifest_dir.to_owned();
     let (file, head, meta, manifest, earlier) =
         blocking(move || open(&source, &target, &dir, cluster_id, chunk_size, resume)).await?;
     let count = chunk_count(head.size, chunk_size);
@@ -153,8 +156,15 @@ fn open(
 ) -> Result<Opened, Error> {
     let (head, meta) = Head::new(source, target, cluster_id, chunk_size)?;
     if !meta.is_file() {
-        let code = if meta.is_dir() { ErrorCode::IsDirectory } else { ErrorCode::InvalidArgument };
-        return Err(Error::local(code, format!("{} is not a regular file", source.display())));
+        let code = if meta.is_dir() {
+            ErrorCode::IsDirectory
+        } else {
+            ErrorCode::InvalidArgument
+        };
+        return Err(Error::local(
+            code,
+            format!("{} is not a regular file", source.display()),
+        ));
     }
     let file = File::open(&head.local).map_err(|e| local("opening", &head.local, &e))?;
     check_end(&file, &head)?;
@@ -167,11 +177,14 @@ fn open(
 /// Rejected: reading such a file to its end, since its content may differ each time, so that no chunk could be checked
 /// or resumed.
 fn check_end(file: &File, head: &Head) -> Result<(), Error> {
-    let more = file.read_at(&mut [0], head.size).map_err(|e| local("reading", &head.local, &e))?;
+    let more = file
+        .read_at(&mut [0], head.size)
+        .map_err(|e| local("reading", &head.local, &e))?;
     if more == 0 {
         return Ok(());
     }
-    let (path, size) = (head.local.display(), head.size);
+    let path = head.local.display();
+    let size = head.size;
     let message = format!(
         "{path} says that it has {size} bytes, but more can be read: it is growing, or the system generates it while it is read. Copy it to a regular file first, and upload that"
     );
@@ -180,15 +193,28 @@ fn check_end(file: &File, head: &Head) -> Result<(), Error> {
 
 /// Creates the missing directories, and opens a pending version of the file.
 async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pending, Error> {
-    let bad = |code: ErrorCode| Error::new(code, format!("path \"{}\": {code}", remote.escape_ascii()));
+    let bad =
+        |code: ErrorCode| Error::new(code, format!("path \"{}\": {code}", remote.escape_ascii()));
     let parts = name::split(remote).map_err(bad)?;
-    let (last, dirs) = parts.split_last().ok_or_else(|| bad(ErrorCode::IsDirectory))?;
+    let (last, dirs) = parts
+        .split_last()
+        .ok_or_else(|| bad(ErrorCode::IsDirectory))?;
     let mut parent = InodeId::ROOT;
     for dir in dirs {
         parent = enter(dfs, parent, dir, meta).await?;
     }
-    let file = NewFile { mode: meta.mode() & 0o7777, uid: meta.uid(), gid: meta.gid(), exclusive: false };
-    let Created { attr: found, file_id, session, .. } = dfs.create(parent, last, file).await?;
+    let file = NewFile {
+        mode: meta.mode() & 0o7777,
+        uid: meta.uid(),
+        gid: meta.gid(),
+        exclusive: false,
+    };
+    let Created {
+        attr: found,
+        file_id,
+        session,
+        ..
+    } = dfs.create(parent, last, file).await?;
     if found.kind != FileKind::File {
         return Err(bad(if found.kind == FileKind::Directory {
             ErrorCode::IsDirectory
@@ -198,7 +224,13 @@ async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pen
     }
     let pending = |session, file_id, has_existed| {
         let ended = AtomicBool::new(false);
-        Pending { session, ino: found.ino, file_id, has_existed, ended }
+        Pending {
+            session,
+            ino: found.ino,
+            file_id,
+            has_existed,
+            ended,
+        }
     };
     if let Some(file_id) = file_id {
         let current = dfs.shared.cluster.session().await?;
@@ -207,19 +239,31 @@ async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pen
         }
         return Ok(pending(current, file_id, false));
     }
-    let op = |draw| Op::OpenWrite(v1::OpenWrite { ino: found.ino.0, draw });
+    let op = |draw| {
+        Op::OpenWrite(v1::OpenWrite {
+            ino: found.ino.0,
+            draw,
+        })
+    };
     let what = format!("replacing \"{}\"", remote.escape_ascii());
     let (_, opened) = dfs.shared.cluster.open_pending(None, what, op).await?;
     let (session, file_id) = opened.claim_one()?;
     Ok(pending(session, file_id, true))
 }
 
-async fn enter(dfs: &Dfs, parent: InodeId, dir: &[u8], meta: &std::fs::Metadata) -> Result<InodeId, Error> {
+async fn enter(
+    dfs: &Dfs,
+    parent: InodeId,
+    dir: &[u8],
+    meta: &std::fs::Metadata,
+) -> Result<InodeId, Error> {
     let found = match dfs.lookup(parent, dir).await {
         Err(error) if error.code == ErrorCode::NotFound => {
             match dfs.mkdir(parent, dir, 0o755, meta.uid(), meta.gid()).await {
                 // Another client has created it in the meantime.
-                Err(error) if error.code == ErrorCode::AlreadyExists => dfs.lookup(parent, dir).await?,
+                Err(error) if error.code == ErrorCode::AlreadyExists => {
+                    dfs.lookup(parent, dir).await?
+                }
                 made => made?,
             }
         }
@@ -246,8 +290,14 @@ fn claims<'a>(
         replicas: convert::replicas_to_wire(&chunk.replicas),
         file_id: convert::id_bytes(version.as_bytes()),
     };
-    let versions = |chunk: &ChunkRef| [Some(own), owners.get(&chunk.id).copied()].into_iter().flatten();
-    chunks.flat_map(|chunk| versions(chunk).map(|version| claim(chunk, version))).collect()
+    let versions = |chunk: &ChunkRef| {
+        [Some(own), owners.get(&chunk.id).copied()]
+            .into_iter()
+            .flatten()
+    };
+    chunks
+        .flat_map(|chunk| versions(chunk).map(|version| claim(chunk, version)))
+        .collect()
 }
 
 /// Whether the file has no data in `range`. File systems that do not know holes report everything as data.
@@ -261,11 +311,20 @@ fn is_hole(file: &File, range: &Range<u64>) -> bool {
 
 impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
     async fn run(&self, earlier: Earlier, manifest: Manifest) -> Result<Uploaded, Error> {
-        let Earlier { stored, owners, remark } = earlier;
+        let Earlier {
+            stored,
+            owners,
+            remark,
+        } = earlier;
         let mut remarks: Vec<String> = remark.into_iter().collect();
-        let noted = stored.iter().map(|(index, _)| index).collect::<std::collections::BTreeSet<_>>().len();
+        let noted = stored
+            .iter()
+            .map(|(index, _)| index)
+            .collect::<std::collections::BTreeSet<_>>()
+            .len();
         let manifest = Arc::new(parking_lot::Mutex::new(manifest));
-        let mut reused: BTreeMap<u64, ChunkRef> = self.present(stored.into_iter().collect()).await?;
+        let mut reused: BTreeMap<u64, ChunkRef> =
+            self.present(stored.into_iter().collect()).await?;
         if reused.len() < noted {
             let gone = noted - reused.len();
             remarks
@@ -280,7 +339,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         // What others do with the file once it has been published under a name is their business.
         let mut had_name = false;
         for _ in 0..ROUNDS_MAX {
-            self.send_missing(&mut chunks, &mut reused, &manifest).await?;
+            self.send_missing(&mut chunks, &mut reused, &manifest)
+                .await?;
             // Chunks of an ended session are deleted after a while. Nothing is published unless all of them still
             // exist.
             if !self.look_again(&mut chunks, &mut reused).await? {
@@ -292,7 +352,9 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
                 // The chunks exist, but the cluster is about to delete them.
                 Err(error) if error.code == ErrorCode::InvalidArgument && !reused.is_empty() => {
                     tracing::info!(%error, "the chunks of the earlier upload cannot be used; sending them again");
-                    std::mem::take(&mut reused).keys().for_each(|index| drop(chunks.remove(index)));
+                    std::mem::take(&mut reused)
+                        .keys()
+                        .for_each(|index| drop(chunks.remove(index)));
                     continue;
                 }
                 // Others have published a file under the name. A new file replaces that only if it has content.
@@ -308,17 +370,28 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             // Their deletion may have begun during the publication.
             if self.look_again(&mut chunks, &mut reused).await? {
                 crash::point(Point::UploadPublished);
-                let attr = if had_name { attr } else { self.publish_again(&chunks, &mut remarks).await? };
+                let attr = if had_name {
+                    attr
+                } else {
+                    self.publish_again(&chunks, &mut remarks).await?
+                };
                 self.finish(manifest).await?;
                 return Ok(self.uploaded(attr, &reused, remarks));
             }
         }
-        Err(Error::new(ErrorCode::Io, "chunks of the earlier upload keep disappearing; upload without --resume"))
+        Err(Error::new(
+            ErrorCode::Io,
+            "chunks of the earlier upload keep disappearing; upload without --resume",
+        ))
     }
 
     /// Publishes the same chunks once more, under the path, because the file had no name when it was published: others
     /// have removed or replaced it during the upload. Returns the attributes of the file that has the name.
-    async fn publish_again(&self, chunks: &BTreeMap<u64, ChunkRef>, remarks: &mut Vec<String>) -> Result<Attr, Error> {
+    async fn publish_again(
+        &self,
+        chunks: &BTreeMap<u64, ChunkRef>,
+        remarks: &mut Vec<String>,
+    ) -> Result<Attr, Error> {
         let remote = &self.head.remote;
         for _ in 0..ROUNDS_MAX {
             let again = start(self.dfs, self.remote, &self.meta).await?;
@@ -339,11 +412,17 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
 
     /// Assigns the chunks of the earlier run to this upload. Otherwise the metadata would delete them after a while,
     /// like those of any writer that is gone.
-    async fn keep(&self, reused: &BTreeMap<u64, ChunkRef>, owners: &HashMap<ChunkId, FileId>) -> Result<(), Error> {
+    async fn keep(
+        &self,
+        reused: &BTreeMap<u64, ChunkRef>,
+        owners: &HashMap<ChunkId, FileId>,
+    ) -> Result<(), Error> {
         let receipts = claims(reused.values(), owners, self.pending.file_id);
         let what = || format!("resuming the upload of \"{}\"", self.head.remote);
         for receipts in receipts.chunks(STAT_MAX) {
-            let request = v1::CommitChunkRequest { receipts: receipts.to_vec() };
+            let request = v1::CommitChunkRequest {
+                receipts: receipts.to_vec(),
+            };
             let keep = |c, q| async move { metadata(c).commit_chunk(q).await };
             self.dfs.shared.cluster.call(&what, request, keep).await?;
         }
@@ -362,12 +441,20 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         chunks.extend(present.clone());
         *reused = present;
         if gone > 0 {
-            tracing::info!(chunks = gone, "chunks of the earlier upload were collected meanwhile; sending them again");
+            tracing::info!(
+                chunks = gone,
+                "chunks of the earlier upload were collected meanwhile; sending them again"
+            );
         }
         Ok(gone == 0)
     }
 
-    fn uploaded(&self, attr: Attr, reused: &BTreeMap<u64, ChunkRef>, mut remarks: Vec<String>) -> Uploaded {
+    fn uploaded(
+        &self,
+        attr: Attr,
+        reused: &BTreeMap<u64, ChunkRef>,
+        mut remarks: Vec<String>,
+    ) -> Uploaded {
         let changed = self.changed.load(Ordering::Relaxed);
         if changed > 0 {
             let name = self.head.local.display();
@@ -398,7 +485,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
     ) -> Result<(), Error> {
         let count = chunk_count(self.head.size, self.head.chunk_size);
         let earlier = reused.clone();
-        let work = (0..count).filter(|index| !chunks.contains_key(index) || earlier.contains_key(index));
+        let work =
+            (0..count).filter(|index| !chunks.contains_key(index) || earlier.contains_key(index));
         let parallel = self.dfs.options().parallel_uploads.max(1);
         let sent: Vec<(u64, Option<ChunkRef>)> = stream::iter(work.collect::<Vec<_>>())
             .map(|index| self.send(index, earlier.get(&index), manifest))
@@ -432,7 +520,9 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         let _grant = match shared.budget.try_write(self.head.chunk_size.into()) {
             Some(grant) => grant,
             // Each upload may always send one chunk, even without memory in the budget.
-            None if self.done.load(Ordering::Relaxed) == 0 => shared.budget.forced(self.head.chunk_size.into()),
+            None if self.done.load(Ordering::Relaxed) == 0 => {
+                shared.budget.forced(self.head.chunk_size.into())
+            }
             None => shared.budget.write(self.head.chunk_size.into()).await,
         };
         let Some(data) = self.read(index).await? else {
@@ -443,16 +533,20 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             return Ok((index, Some(ChunkRef::HOLE)));
         };
         if let Some(earlier) = earlier {
-            let (expected, data) = (earlier.sha256, data.clone());
+            let expected = earlier.sha256;
+            let data = data.clone();
             if blocking(move || Ok(checksum::sha256(&data) == expected)).await? {
                 return Ok((index, None));
             }
             self.changed.fetch_add(1, Ordering::Relaxed);
         }
-        let chunk = write::store(shared, self.pending.file_id, index, &self.attempts, &data).await?;
+        let chunk =
+            write::store(shared, self.pending.file_id, index, &self.attempts, &data).await?;
         self.sent.0.fetch_add(1, Ordering::Relaxed);
         self.sent.1.fetch_add(data.len() as u64, Ordering::Relaxed);
-        let (manifest, noted, file_id) = (manifest.clone(), chunk.clone(), self.pending.file_id);
+        let manifest = manifest.clone();
+        let noted = chunk.clone();
+        let file_id = self.pending.file_id;
         crash::point(Point::UploadStored);
         blocking(move || {
             manifest.lock().add(index, file_id, &noted);
@@ -476,7 +570,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
     async fn read(&self, index: u64) -> Result<Option<Bytes>, Error> {
         let slot = self.slot(index);
         let len = usize::try_from(slot.end - slot.start).expect("chunks are small");
-        let (file, path) = (self.file.clone(), self.head.local.clone());
+        let file = self.file.clone();
+        let path = self.head.local.clone();
         let frame = self.dfs.options().frame_bytes.max(1);
         blocking(move || {
             if is_hole(&file, &slot) {
@@ -485,7 +580,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             let mut data = BytesMut::zeroed(len);
             for (i, piece) in data.chunks_mut(frame).enumerate() {
                 let at = slot.start + (i * frame) as u64;
-                file.read_exact_at(piece, at).map_err(|e| local("reading", &path, &e))?;
+                file.read_exact_at(piece, at)
+                    .map_err(|e| local("reading", &path, &e))?;
             }
             Ok(Some(data.freeze()))
         })
@@ -494,21 +590,42 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
 
     /// Fails if the local file has changed during the upload, because the upload would be a mixture.
     async fn check_unchanged(&self) -> Result<(), Error> {
-        let (file, head) = (self.file.clone(), self.head.clone());
+        let file = self.file.clone();
+        let head = self.head.clone();
         blocking(move || {
-            let meta = file.metadata().map_err(|e| local("reading", &head.local, &e))?;
-            let mtime_ns = meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec());
+            let meta = file
+                .metadata()
+                .map_err(|e| local("reading", &head.local, &e))?;
+            let mtime_ns = meta
+                .mtime()
+                .saturating_mul(1_000_000_000)
+                .saturating_add(meta.mtime_nsec());
             if meta.len() == head.size && mtime_ns == head.mtime_ns {
                 return check_end(&file, &head);
             }
-            Err(Error::local(ErrorCode::Io, format!("{} changed while it was uploaded", head.local.display())))
+            Err(Error::local(
+                ErrorCode::Io,
+                format!("{} changed while it was uploaded", head.local.display()),
+            ))
         })
         .await
     }
 
-    async fn commit(&self, pending: &Pending, chunks: &BTreeMap<u64, ChunkRef>, done: bool) -> Result<Attr, Error> {
-        let set = SetAttr { mtime: Some(SetTime::At(self.head.mtime_ns)), ..SetAttr::default() };
-        let rows = write::rows(chunks.iter().map(|(index, chunk)| Ok((*index, chunk.into()))))?;
+    async fn commit(
+        &self,
+        pending: &Pending,
+        chunks: &BTreeMap<u64, ChunkRef>,
+        done: bool,
+    ) -> Result<Attr, Error> {
+        let set = SetAttr {
+            mtime: Some(SetTime::At(self.head.mtime_ns)),
+            ..SetAttr::default()
+        };
+        let rows = write::rows(
+            chunks
+                .iter()
+                .map(|(index, chunk)| Ok((*index, chunk.into()))),
+        )?;
         let op = Op::CommitFile(v1::CommitFile {
             file_id: convert::id_bytes(pending.file_id.as_bytes()),
             size: self.head.size,
@@ -517,15 +634,25 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             done,
         });
         let what = format!("publishing \"{}\"", self.head.remote);
-        let answer = self.dfs.shared.cluster.mutate_in(&pending.session, what, op).await?;
+        let answer = self
+            .dfs
+            .shared
+            .cluster
+            .mutate_in(&pending.session, what, op)
+            .await?;
         let published = attr(answer.attr)?;
         // The cluster keeps a file without a name until its writer ends.
-        pending.ended.store(done && published.nlink > 0, Ordering::Relaxed);
+        pending
+            .ended
+            .store(done && published.nlink > 0, Ordering::Relaxed);
         Ok(published)
     }
 
     /// The chunks that enough storage nodes still have, with these nodes as replicas.
-    async fn present(&self, chunks: BTreeMap<u64, ChunkRef>) -> Result<BTreeMap<u64, ChunkRef>, Error> {
+    async fn present(
+        &self,
+        chunks: BTreeMap<u64, ChunkRef>,
+    ) -> Result<BTreeMap<u64, ChunkRef>, Error> {
         if chunks.is_empty() {
             return Ok(chunks);
         }
@@ -539,20 +666,39 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         let ask = async |node: &v1::NodeStatus, indices: &[u64]| {
             let mut found = Vec::new();
             for part in indices.chunks(STAT_MAX) {
-                let ids = part.iter().map(|index| convert::id_bytes(chunks[index].id.as_bytes())).collect();
+                let ids = part
+                    .iter()
+                    .map(|index| convert::id_bytes(chunks[index].id.as_bytes()))
+                    .collect();
                 // A node that does not answer counts as a node without the chunks.
-                let Ok(present) = self.dfs.stat_chunks(&node.address, ids).await else { break };
-                found.extend(part.iter().zip(present).filter(|(_, present)| *present).map(|(index, _)| *index));
+                let Ok(present) = self.dfs.stat_chunks(&node.address, ids).await else {
+                    break;
+                };
+                found.extend(
+                    part.iter()
+                        .zip(present)
+                        .filter(|(_, present)| *present)
+                        .map(|(index, _)| *index),
+                );
             }
             (node.node_id, found)
         };
-        let holders = status.nodes.iter().filter_map(|node| Some(ask(node, by_node.get(&node.node_id)?)));
+        let holders = status
+            .nodes
+            .iter()
+            .filter_map(|node| Some(ask(node, by_node.get(&node.node_id)?)));
         let mut has: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         for (node, found) in future::join_all(holders).await {
-            found.into_iter().for_each(|index| has.entry(index).or_default().push(node));
+            found
+                .into_iter()
+                .for_each(|index| has.entry(index).or_default().push(node));
         }
         // The one of the session may have changed since.
-        let quorum = status.detector.as_ref().map_or(self.dfs.settings().write_quorum, |now| now.write_quorum) as usize;
+        let quorum = status
+            .detector
+            .as_ref()
+            .map_or(self.dfs.settings().write_quorum, |now| now.write_quorum)
+            as usize;
         let kept = chunks.into_iter().filter_map(|(index, mut chunk)| {
             let nodes = has.remove(&index).filter(|nodes| nodes.len() >= quorum)?;
             chunk.replicas = convert::replicas(&nodes);
@@ -566,7 +712,10 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         match Arc::try_unwrap(manifest).map(parking_lot::Mutex::into_inner) {
             Ok(manifest) => blocking(move || manifest.remove()).await,
             // Unreachable: all tasks that shared the manifest have ended.
-            Err(_) => Err(Error::new(ErrorCode::Internal, "the manifest is still in use")),
+            Err(_) => Err(Error::new(
+                ErrorCode::Internal,
+                "the manifest is still in use",
+            )),
         }
     }
 
@@ -577,9 +726,18 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         }
         // The stored chunks are kept for the next attempt, which finds them in the manifest.
         let file_id = convert::id_bytes(pending.file_id.as_bytes());
-        let op = Op::AbortFile(v1::AbortFile { file_id, keep_chunks: true });
+        let op = Op::AbortFile(v1::AbortFile {
+            file_id,
+            keep_chunks: true,
+        });
         let what = format!("ending the pending version of inode {}", pending.ino);
-        if let Err(error) = self.dfs.shared.cluster.mutate_in(&pending.session, what, op).await {
+        if let Err(error) = self
+            .dfs
+            .shared
+            .cluster
+            .mutate_in(&pending.session, what, op)
+            .await
+        {
             tracing::debug!(%error, "left to the end of the session");
         }
     }
@@ -591,10 +749,23 @@ mod tests {
 
     #[test]
     fn chunks_are_claimed_for_the_earlier_upload_too() {
-        let chunk = |n: u8| ChunkRef { id: ChunkId([n; 32]), length: 1, sha256: [n; 32], ..ChunkRef::HOLE };
-        let (own, earlier) = (FileId([1; 16]), FileId([2; 16]));
-        let claims = claims([chunk(1), chunk(2)].iter(), &HashMap::from([(chunk(2).id, earlier)]), own);
-        let claimed: Vec<_> = claims.iter().map(|claim| (claim.chunk_id[0], claim.file_id[0])).collect();
+        let chunk = |n: u8| ChunkRef {
+            id: ChunkId([n; 32]),
+            length: 1,
+            sha256: [n; 32],
+            ..ChunkRef::HOLE
+        };
+        let own = FileId([1; 16]);
+        let earlier = FileId([2; 16]);
+        let claims = claims(
+            [chunk(1), chunk(2)].iter(),
+            &HashMap::from([(chunk(2).id, earlier)]),
+            own,
+        );
+        let claimed: Vec<_> = claims
+            .iter()
+            .map(|claim| (claim.chunk_id[0], claim.file_id[0]))
+            .collect();
         assert_eq!(claimed, [(1, 1), (2, 1), (2, 2)]);
     }
 }

@@ -24,7 +24,10 @@ pub(crate) struct BufferPool {
 
 impl BufferPool {
     pub(crate) fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self { idle: Mutex::default(), bytes_max })
+        Arc::new(Self {
+            idle: Mutex::default(),
+            bytes_max,
+        })
     }
 
     fn take(&self, capacity: usize) -> Vec<u8> {
@@ -68,13 +71,23 @@ struct Inner {
 
 /// The capacity of a buffer for `len` bytes.
 pub(crate) fn step(len: usize, chunk_size: usize) -> usize {
-    STEPS.into_iter().find(|step| *step >= len).unwrap_or(chunk_size).min(chunk_size)
+    STEPS
+        .into_iter()
+        .find(|step| *step >= len)
+        .unwrap_or(chunk_size)
+        .min(chunk_size)
 }
 
 impl Buffer {
     /// An empty buffer for at least `capacity` bytes; `grant` covers them.
     pub(crate) fn new(pool: &Arc<BufferPool>, capacity: usize, grant: Grant) -> Self {
-        Self { inner: Arc::new(Inner { bytes: pool.take(capacity), grant, pool: pool.clone() }) }
+        Self {
+            inner: Arc::new(Inner {
+                bytes: pool.take(capacity),
+                grant,
+                pool: pool.clone(),
+            }),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -101,7 +114,9 @@ impl Buffer {
 
     /// Grows to at least `capacity` bytes; `grant` covers the additional ones.
     pub(crate) fn grow(&mut self, capacity: usize, grant: Option<Grant>) {
-        let Some(inner) = Arc::get_mut(&mut self.inner) else { return };
+        let Some(inner) = Arc::get_mut(&mut self.inner) else {
+            return;
+        };
         if let Some(grant) = grant {
             inner.grant.merge(grant);
         }
@@ -117,7 +132,9 @@ impl Buffer {
     /// Writes `data` at `at`. A gap after the current end is filled with zeros. Returns false if somebody else still
     /// uses the bytes.
     pub(crate) fn write(&mut self, at: usize, data: &[u8]) -> bool {
-        let Some(inner) = Arc::get_mut(&mut self.inner) else { return false };
+        let Some(inner) = Arc::get_mut(&mut self.inner) else {
+            return false;
+        };
         let bytes = &mut inner.bytes;
         if bytes.len() < at {
             bytes.resize(at, 0);
@@ -130,7 +147,9 @@ impl Buffer {
 
     /// Truncates to `len` bytes. Returns false if somebody else still uses the bytes.
     pub(crate) fn cut(&mut self, len: usize) -> bool {
-        let Some(inner) = Arc::get_mut(&mut self.inner) else { return false };
+        let Some(inner) = Arc::get_mut(&mut self.inner) else {
+            return false;
+        };
         inner.bytes.truncate(len);
         true
     }
@@ -166,7 +185,13 @@ struct Tails {
 
 impl TailCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { state: Mutex::new(Tails { map: LruCache::unbounded(), bytes: 0 }), bytes_max }
+        Self {
+            state: Mutex::new(Tails {
+                map: LruCache::unbounded(),
+                bytes: 0,
+            }),
+            bytes_max,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Tails> {
@@ -175,7 +200,9 @@ impl TailCache {
 
     /// Adds the bytes of a stored chunk. From now on their memory counts against this cache and not against the budget.
     pub(crate) fn put(&self, budget: &Arc<Budget>, id: ChunkId, mut buffer: Buffer) {
-        let Some(inner) = Arc::get_mut(&mut buffer.inner) else { return };
+        let Some(inner) = Arc::get_mut(&mut buffer.inner) else {
+            return;
+        };
         inner.grant = budget.forced(0);
         let size = buffer.capacity() as u64;
         let mut tails = self.lock();
@@ -183,7 +210,9 @@ impl TailCache {
         tails.map.put(id, buffer);
         let mut evicted = Vec::new();
         while tails.bytes > self.bytes_max {
-            let Some((_, old)) = tails.map.pop_lru() else { break };
+            let Some((_, old)) = tails.map.pop_lru() else {
+                break;
+            };
             tails.bytes -= old.capacity() as u64;
             evicted.push(old);
         }
@@ -191,7 +220,11 @@ impl TailCache {
     }
 
     /// Removes a chunk from the cache and returns its buffer, if it is there and `grant` covers its memory.
-    pub(crate) fn take(&self, id: ChunkId, grant: impl FnOnce(u64) -> Option<Grant>) -> Option<Buffer> {
+    pub(crate) fn take(
+        &self,
+        id: ChunkId,
+        grant: impl FnOnce(u64) -> Option<Grant>,
+    ) -> Option<Buffer> {
         let mut tails = self.lock();
         let size = tails.map.peek(&id)?.capacity() as u64;
         let grant = grant(size)?;
@@ -203,7 +236,10 @@ impl TailCache {
 
     /// Returns `len` bytes of a chunk from `at`, if the chunk is in the cache.
     pub(crate) fn peek(&self, id: ChunkId, at: usize, len: usize) -> Option<Bytes> {
-        self.lock().map.get(&id).map(|buffer| Bytes::copy_from_slice(&buffer.as_slice()[at..at + len]))
+        self.lock()
+            .map
+            .get(&id)
+            .map(|buffer| Bytes::copy_from_slice(&buffer.as_slice()[at..at + len]))
     }
 }
 
@@ -229,7 +265,10 @@ mod tests {
         drop(buffer);
         assert_eq!(budget.usage().0, 0);
         assert_eq!(pool.idle.lock().len(), 1, "big memory is kept");
-        assert!(pool.take(4096).capacity() < 1 << 20, "a small file does not take it");
+        assert!(
+            pool.take(4096).capacity() < 1 << 20,
+            "a small file does not take it"
+        );
         assert_eq!(pool.take(1 << 20).capacity(), 1 << 20);
     }
 
@@ -246,9 +285,14 @@ mod tests {
         }
         assert_eq!(budget.usage().0, 0);
         assert!(tails.peek(id(0), 0, 1).is_none());
-        let back = tails.take(id(2), |bytes| budget.try_write(bytes)).expect("still there");
+        let back = tails
+            .take(id(2), |bytes| budget.try_write(bytes))
+            .expect("still there");
         assert_eq!((back.as_slice(), budget.usage().0), (&[2][..], 4096));
-        assert!(tails.take(id(1), |_| None).is_none(), "no memory, no buffer");
+        assert!(
+            tails.take(id(1), |_| None).is_none(),
+            "no memory, no buffer"
+        );
     }
 
     #[test]

@@ -26,7 +26,13 @@ enum Before {
 
 impl Core {
     /// Writes `data` into chunk `index` at `at`. Sends the chunk if its last byte was written.
-    pub(super) async fn fill(&self, state: &mut State, index: u64, at: usize, data: &[u8]) -> Result<(), Error> {
+    pub(super) async fn fill(
+        &self,
+        state: &mut State,
+        index: u64,
+        at: usize,
+        data: &[u8],
+    ) -> Result<(), Error> {
         let end = at + data.len();
         self.open(state, index, at, end).await?;
         let turn = state.turn;
@@ -41,14 +47,22 @@ impl Core {
     }
 
     /// Makes slot `index` an open chunk with room for `end` bytes. The bytes from `at` on will be overwritten.
-    async fn open(&self, state: &mut State, index: u64, at: usize, end: usize) -> Result<(), Error> {
+    async fn open(
+        &self,
+        state: &mut State,
+        index: u64,
+        at: usize,
+        end: usize,
+    ) -> Result<(), Error> {
         let before = match state.slots.get(index) {
             Slot::Hole => Before::Nothing,
             Slot::Open(open) if !open.buffer.is_unique() => {
                 Before::Here(Bytes::copy_from_slice(open.buffer.as_slice()))
             }
             Slot::Open(_) => Before::Ready,
-            Slot::Stored(stored) if at == 0 && end >= stored.chunk.length as usize => Before::Nothing,
+            Slot::Stored(stored) if at == 0 && end >= stored.chunk.length as usize => {
+                Before::Nothing
+            }
             Slot::Stored(stored) => Before::Stored(stored.chunk.clone()),
             Slot::Sending(upload) => match upload.bytes() {
                 Some(bytes) => Before::Here(bytes),
@@ -61,9 +75,18 @@ impl Core {
             Before::Nothing => {
                 // Chunks after the first one are likely to be filled completely.
                 let whole = index > 0 && at == 0;
-                self.renew(state, index, if whole { self.chunk_bytes() } else { end }, &[]).await
+                self.renew(
+                    state,
+                    index,
+                    if whole { self.chunk_bytes() } else { end },
+                    &[],
+                )
+                .await
             }
-            Before::Here(bytes) => self.renew(state, index, end.max(bytes.len()), &[bytes]).await,
+            Before::Here(bytes) => {
+                self.renew(state, index, end.max(bytes.len()), &[bytes])
+                    .await
+            }
             Before::Stored(chunk) => self.load(state, index, chunk, end).await,
         }
     }
@@ -73,7 +96,13 @@ impl Core {
     }
 
     /// Puts a new open chunk with `content` into slot `index`.
-    async fn renew(&self, state: &mut State, index: u64, room: usize, content: &[Bytes]) -> Result<(), Error> {
+    async fn renew(
+        &self,
+        state: &mut State,
+        index: u64,
+        room: usize,
+        content: &[Bytes],
+    ) -> Result<(), Error> {
         let capacity = buffer::step(room, self.chunk_bytes());
         let grant = self.memory(state, index, capacity as u64).await?;
         let mut buffer = Buffer::new(&self.shared.buffers, capacity, grant);
@@ -86,12 +115,22 @@ impl Core {
 
     fn put(&self, state: &mut State, index: u64, buffer: Buffer) {
         let turn = state.turn;
-        state.slots.set(index, Slot::Open(Box::new(OpenChunk { buffer, copy: None, turn })));
+        state.slots.set(
+            index,
+            Slot::Open(Box::new(OpenChunk {
+                buffer,
+                copy: None,
+                turn,
+            })),
+        );
     }
 
     async fn grow(&self, state: &mut State, index: u64, end: usize) -> Result<(), Error> {
         let capacity = buffer::step(end, self.chunk_bytes());
-        let has = state.slots.open_mut(index).map_or(0, |open| open.buffer.capacity());
+        let has = state
+            .slots
+            .open_mut(index)
+            .map_or(0, |open| open.buffer.capacity());
         if has >= end {
             return Ok(());
         }
@@ -103,14 +142,24 @@ impl Core {
     }
 
     /// Opens a stored chunk again, with its verified content.
-    async fn load(&self, state: &mut State, index: u64, chunk: ChunkRef, end: usize) -> Result<(), Error> {
-        let kept = self.shared.tails.take(chunk.id, |bytes| self.shared.budget.try_write(bytes));
+    async fn load(
+        &self,
+        state: &mut State,
+        index: u64,
+        chunk: ChunkRef,
+        end: usize,
+    ) -> Result<(), Error> {
+        let kept = self
+            .shared
+            .tails
+            .take(chunk.id, |bytes| self.shared.budget.try_write(bytes));
         if let Some(buffer) = kept {
             self.put(state, index, buffer);
             return self.grow(state, index, end).await;
         }
         let content = read::fetch_whole(&self.shared, &chunk, index).await?;
-        self.renew(state, index, end.max(chunk.length as usize), &content).await
+        self.renew(state, index, end.max(chunk.length as usize), &content)
+            .await
     }
 
     /// Gets memory for slot `index`. While the budget is used up, it sends other open chunks of this file, or those of
@@ -141,7 +190,9 @@ impl Core {
                     // Sending may have freed memory at once.
                     None => {
                         let budget = &self.shared.budget;
-                        return Ok(budget.try_write(bytes).unwrap_or_else(|| budget.forced(bytes)));
+                        return Ok(budget
+                            .try_write(bytes)
+                            .unwrap_or_else(|| budget.forced(bytes)));
                     }
                 },
             };
@@ -155,18 +206,35 @@ impl Core {
 
     /// Sends the open chunk in slot `index`, unless it is stored already. Waits while too many chunks are in flight.
     pub(super) async fn send(&self, state: &mut State, index: u64) -> Result<(), Error> {
-        if let Some(chunk) = state.slots.open_mut(index).and_then(|open| open.copy.clone()) {
-            let stored = StoredChunk { chunk: chunk.clone(), recorded: true };
+        if let Some(chunk) = state
+            .slots
+            .open_mut(index)
+            .and_then(|open| open.copy.clone())
+        {
+            let stored = StoredChunk {
+                chunk: chunk.clone(),
+                recorded: true,
+            };
             if let Slot::Open(open) = state.slots.set(index, Slot::Stored(Box::new(stored))) {
-                self.shared.tails.put(&self.shared.budget, chunk.id, open.buffer);
+                self.shared
+                    .tails
+                    .put(&self.shared.budget, chunk.id, open.buffer);
             }
             return Ok(());
         }
-        let permit = self.uploads.clone().acquire_owned().await.expect("never closed");
+        let permit = self
+            .uploads
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("never closed");
         self.check()?;
         let file_id = self.pending(state).await?;
         let Slot::Open(open) = state.slots.set(index, Slot::Hole) else {
-            return Err(Error::new(ErrorCode::Internal, format!("chunk {index} is not open")));
+            return Err(Error::new(
+                ErrorCode::Internal,
+                format!("chunk {index} is not open"),
+            ));
         };
         let target = Target {
             shared: self.shared.clone(),
@@ -208,7 +276,12 @@ impl Core {
     }
 
     /// Drops all but the first `keep` bytes of a slot. Otherwise they would reappear when the file grows again.
-    pub(super) async fn cut_slot(&self, state: &mut State, index: u64, keep: usize) -> Result<(), Error> {
+    pub(super) async fn cut_slot(
+        &self,
+        state: &mut State,
+        index: u64,
+        keep: usize,
+    ) -> Result<(), Error> {
         let has = self.held(state, index).await?;
         if has <= keep {
             return Ok(());

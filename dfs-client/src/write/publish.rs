@@ -36,8 +36,17 @@ impl Core {
 
     async fn open_pending(&self) -> Result<Opened, Error> {
         let what = format!("opening inode {} for writing", self.ino);
-        let op = |draw| Op::OpenWrite(v1::OpenWrite { ino: self.ino.0, draw });
-        self.shared().cluster.open_pending(Some(&self.session), what, op).await.map(|(_, opened)| opened)
+        let op = |draw| {
+            Op::OpenWrite(v1::OpenWrite {
+                ino: self.ino.0,
+                draw,
+            })
+        };
+        self.shared()
+            .cluster
+            .open_pending(Some(&self.session), what, op)
+            .await
+            .map(|(_, opened)| opened)
     }
 
     fn claim(&self, state: &mut State, opened: Opened) -> Result<FileId, Error> {
@@ -75,13 +84,20 @@ impl Core {
     /// Applies attributes that were set after the last publication.
     async fn touch(&self, state: &mut State, mut set: SetAttr) -> Result<Attr, Error> {
         let known = state.attr.mtime_ns;
-        set.mtime = set.mtime.filter(|time| matches!(time, SetTime::Now) || time.at(known) != known);
+        set.mtime = set
+            .mtime
+            .filter(|time| matches!(time, SetTime::Now) || time.at(known) != known);
         if set != SetAttr::default() {
-            let dfs = crate::Dfs { shared: self.shared().clone() };
+            let dfs = crate::Dfs {
+                shared: self.shared().clone(),
+            };
             let attr = dfs.setattr(self.ino, set).await?;
             // `state.attr` describes the version that this writer has published, even if somebody has replaced it
             // since.
-            state.attr = Attr { file_id: state.attr.file_id, ..attr.clone() };
+            state.attr = Attr {
+                file_id: state.attr.file_id,
+                ..attr.clone()
+            };
             return Ok(attr);
         }
         Ok(state.attr.clone())
@@ -111,7 +127,10 @@ impl Core {
 
     async fn commit(&self, state: &mut State, set: SetAttr, done: bool) -> Result<Attr, Error> {
         let size = self.size.load(Ordering::Acquire);
-        let count = chunk_count(size, u32::try_from(self.chunk_size).expect("chunks are small"));
+        let count = chunk_count(
+            size,
+            u32::try_from(self.chunk_size).expect("chunks are small"),
+        );
         state.slots.resize(count);
         let pending = self.pending(state).await?;
         crash::point(Point::PublishStored);
@@ -120,15 +139,29 @@ impl Core {
         let refusal = published.as_ref().err().map(|error| error.code);
         let answer = match published {
             Ok(Some(answer)) => answer,
-            Err(error) if !matches!(error.code, ErrorCode::Stale | ErrorCode::InvalidArgument) => return Err(error),
+            Err(error) if !matches!(error.code, ErrorCode::Stale | ErrorCode::InvalidArgument) => {
+                return Err(error);
+            }
             Ok(None) | Err(_) => {
-                let chunks = rows(state.slots.iter().map(committed))?.into_iter().map(|(_, chunk)| chunk).collect();
+                let chunks = rows(state.slots.iter().map(committed))?
+                    .into_iter()
+                    .map(|(_, chunk)| chunk)
+                    .collect();
                 let file_id = convert::id_bytes(pending.as_bytes());
                 let set = Some(convert::set_attr_to_wire(self.ino, &set));
-                let op = Op::CommitFile(v1::CommitFile { file_id, size, chunks, set, done });
+                let op = Op::CommitFile(v1::CommitFile {
+                    file_id,
+                    size,
+                    chunks,
+                    set,
+                    done,
+                });
                 let answer = self.mutate(op, self.shared().options.deadline).await?;
                 if refusal == Some(ErrorCode::InvalidArgument) {
-                    self.shared().cluster.takes_changes.store(false, Ordering::Relaxed);
+                    self.shared()
+                        .cluster
+                        .takes_changes
+                        .store(false, Ordering::Relaxed);
                 }
                 answer
             }
@@ -151,11 +184,22 @@ impl Core {
         pending: FileId,
         answer: v1::MutateResponse,
     ) -> Result<Attr, Error> {
-        let missing = || Error::new(ErrorCode::Internal, "a commit was answered without attributes");
+        let missing = || {
+            Error::new(
+                ErrorCode::Internal,
+                "a commit was answered without attributes",
+            )
+        };
         state.attr = answer.attr.ok_or_else(missing)?.try_into()?;
         *self.dir.lock() = told(answer.dir);
-        state.attr.file_id.map(|made| state.count_publication(pending, made));
-        state.base = state.attr.file_id.map(|published| self.shared().cluster.sessions.pin(published));
+        state
+            .attr
+            .file_id
+            .map(|made| state.count_publication(pending, made));
+        state.base = state
+            .attr
+            .file_id
+            .map(|published| self.shared().cluster.sessions.pin(published));
         state.slots.published();
         state.sources.published();
         state.save_failures = Failures::default();
@@ -177,9 +221,13 @@ impl Core {
     ) -> Result<Option<v1::MutateResponse>, Error> {
         let takes_changes = self.shared().cluster.takes_changes.load(Ordering::Relaxed);
         let base = state.base.as_ref().filter(|_| takes_changes);
-        let Some((base, changed)) = base.zip(state.slots.changed()) else { return Ok(None) };
+        let Some((base, changed)) = base.zip(state.slots.changed()) else {
+            return Ok(None);
+        };
         let op = self.changes_op(pending, Some(base.file_id()), size, changed, set, done)?;
-        self.mutate(op, self.shared().options.deadline).await.map(Some)
+        self.mutate(op, self.shared().options.deadline)
+            .await
+            .map(Some)
     }
 
     /// Publishes `changed` slots on top of `base`, or of nothing.
@@ -197,14 +245,32 @@ impl Core {
             file_id: convert::id_bytes(pending.as_bytes()),
             base: convert::id_bytes(base.unwrap_or(FileId([0; FileId::LEN])).as_bytes()),
             size,
-            chunks: rows.into_iter().map(|(index, chunk)| v1::ChangedChunk { index, chunk: Some(chunk) }).collect(),
+            chunks: rows
+                .into_iter()
+                .map(|(index, chunk)| v1::ChangedChunk {
+                    index,
+                    chunk: Some(chunk),
+                })
+                .collect(),
             set: Some(convert::set_attr_to_wire(self.ino, &set)),
             done,
         }))
     }
 
-    pub(super) async fn mutate(&self, op: Op, limit: Duration) -> Result<v1::MutateResponse, Error> {
-        self.shared().cluster.mutate_within(limit, &self.session, format!("publishing inode {}", self.ino), op).await
+    pub(super) async fn mutate(
+        &self,
+        op: Op,
+        limit: Duration,
+    ) -> Result<v1::MutateResponse, Error> {
+        self.shared()
+            .cluster
+            .mutate_within(
+                limit,
+                &self.session,
+                format!("publishing inode {}", self.ino),
+                op,
+            )
+            .await
     }
 
     /// Ends the pending version in the background.
@@ -226,7 +292,9 @@ pub(crate) fn rows(
         let index = u32::try_from(index).expect("the number of chunks is limited");
         match rows.last_mut() {
             // Only a hole has length 0.
-            Some((first, hole)) if chunk.length == 0 && hole.length == 0 && *first + hole.slots == index => {
+            Some((first, hole))
+                if chunk.length == 0 && hole.length == 0 && *first + hole.slots == index =>
+            {
                 hole.slots += 1;
             }
             _ => rows.push((index, chunk)),
@@ -238,7 +306,10 @@ pub(crate) fn rows(
 fn committed((index, slot): (u64, &Slot)) -> Result<(u64, v1::CommittedChunk), Error> {
     let chunk = match slot {
         Slot::Hole => (&ChunkRef::HOLE).into(),
-        Slot::Stored(stored) if stored.recorded => v1::CommittedChunk { replicas: vec![], ..(&stored.chunk).into() },
+        Slot::Stored(stored) if stored.recorded => v1::CommittedChunk {
+            replicas: vec![],
+            ..(&stored.chunk).into()
+        },
         Slot::Stored(stored) => (&stored.chunk).into(),
         Slot::Open(_) | Slot::Sending(_) => {
             return Err(Error::new(ErrorCode::Internal, "a chunk is not stored yet"));

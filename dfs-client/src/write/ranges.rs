@@ -34,10 +34,22 @@ impl Sources {
 impl Core {
     /// Takes over the chunks of `from` that fill whole slots of the range. Returns how many bytes they cover from the
     /// start of the range.
-    pub(super) async fn share(&self, from: &Layout, from_offset: u64, offset: u64, len: u64) -> Result<u64, Error> {
-        let Layout::Replicated { file_id, size, chunk_size, chunks } = from;
+    pub(super) async fn share(
+        &self,
+        from: &Layout,
+        from_offset: u64,
+        offset: u64,
+        len: u64,
+    ) -> Result<u64, Error> {
+        let Layout::Replicated {
+            file_id,
+            size,
+            chunk_size,
+            chunks,
+        } = from;
         let slot_bytes = self.chunk_size;
-        let is_aligned = from_offset.is_multiple_of(slot_bytes) && offset.is_multiple_of(slot_bytes);
+        let is_aligned =
+            from_offset.is_multiple_of(slot_bytes) && offset.is_multiple_of(slot_bytes);
         if u64::from(*chunk_size) != slot_bytes || !is_aligned {
             return Ok(0);
         }
@@ -46,26 +58,34 @@ impl Core {
         let mut state = self.lock().await?;
         let state = &mut *state;
         state.slots.reap();
-        let (first, target) = (from_offset / slot_bytes, offset / slot_bytes);
+        let first = from_offset / slot_bytes;
+        let target = offset / slot_bytes;
         let mut done = 0;
         while done < wanted {
             let index = first + done / slot_bytes;
             let covers = (wanted - done).min(slot_bytes);
             // The short last chunk of the source may become the end of this file, but must not overwrite existing bytes
             // after it with zeros.
-            let is_end =
-                index * slot_bytes + covers == *size && offset + done + covers >= self.size.load(Ordering::Acquire);
+            let is_end = index * slot_bytes + covers == *size
+                && offset + done + covers >= self.size.load(Ordering::Acquire);
             if covers < slot_bytes && !is_end {
                 break;
             }
-            let chunk = usize::try_from(index).ok().and_then(|index| chunks.get(index));
+            let chunk = usize::try_from(index)
+                .ok()
+                .and_then(|index| chunks.get(index));
             let slot = match chunk.filter(|chunk| !chunk.is_hole()) {
-                Some(chunk) => Slot::Stored(Box::new(StoredChunk { chunk: chunk.clone(), recorded: true })),
+                Some(chunk) => Slot::Stored(Box::new(StoredChunk {
+                    chunk: chunk.clone(),
+                    recorded: true,
+                })),
                 None => Slot::Hole,
             };
             if done == 0 {
                 self.dirty.store(true, Ordering::Release);
-                state.sources.keep(*file_id, || self.shared.cluster.sessions.pin(*file_id));
+                state
+                    .sources
+                    .keep(*file_id, || self.shared.cluster.sessions.pin(*file_id));
             }
             state.slots.set(target + done / slot_bytes, slot);
             done += covers;
@@ -81,7 +101,9 @@ impl Core {
     pub(super) async fn zero(&self, offset: u64, len: u64) -> Result<(), Error> {
         let mut state = self.lock().await?;
         let state = &mut *state;
-        let end = offset.saturating_add(len).min(self.size.load(Ordering::Acquire));
+        let end = offset
+            .saturating_add(len)
+            .min(self.size.load(Ordering::Acquire));
         if offset >= end {
             return Ok(());
         }
@@ -89,17 +111,26 @@ impl Core {
         state.slots.reap();
         let mut at = offset;
         while at < end {
-            let (index, within) = (at / self.chunk_size, at % self.chunk_size);
+            let index = at / self.chunk_size;
+            let within = at % self.chunk_size;
             let until = (end - index * self.chunk_size).min(self.chunk_size);
-            let (within, until) =
-                (usize::try_from(within).expect("chunks are small"), usize::try_from(until).expect("chunks are small"));
-            self.zero_slot(state, index, within, until).await.map_err(|error| self.fail(error))?;
+            let within = usize::try_from(within).expect("chunks are small");
+            let until = usize::try_from(until).expect("chunks are small");
+            self.zero_slot(state, index, within, until)
+                .await
+                .map_err(|error| self.fail(error))?;
             at = index * self.chunk_size + until as u64;
         }
         Ok(())
     }
 
-    async fn zero_slot(&self, state: &mut State, index: u64, from: usize, until: usize) -> Result<(), Error> {
+    async fn zero_slot(
+        &self,
+        state: &mut State,
+        index: u64,
+        from: usize,
+        until: usize,
+    ) -> Result<(), Error> {
         let has = self.held(state, index).await?;
         if from >= has {
             return Ok(());
@@ -120,6 +151,12 @@ impl Core {
     pub(super) async fn seek(&self, offset: u64, what: Seek) -> Result<Option<u64>, Error> {
         let state = self.lock().await?;
         let is_hole = |index| matches!(state.slots.get(index), Slot::Hole);
-        Ok(seek(self.size.load(Ordering::Acquire), self.chunk_size, offset, what, is_hole))
+        Ok(seek(
+            self.size.load(Ordering::Acquire),
+            self.chunk_size,
+            offset,
+            what,
+            is_hole,
+        ))
     }
 }

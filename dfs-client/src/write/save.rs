@@ -67,12 +67,18 @@ impl Core {
         if !self.dirty.load(Ordering::Acquire) {
             return Ok(None);
         }
-        self.in_time(occasion, "opening a version", self.announce()).await?;
+        self.in_time(occasion, "opening a version", self.announce())
+            .await?;
         let mut state = self.lock().await?;
         let state = &mut *state;
-        let Some(pending) = state.pending else { return Ok(None) };
-        let is_early =
-            occasion == Occasion::Regular && state.save_failures.until.is_some_and(|until| Instant::now() < until);
+        let Some(pending) = state.pending else {
+            return Ok(None);
+        };
+        let is_early = occasion == Occasion::Regular
+            && state
+                .save_failures
+                .until
+                .is_some_and(|until| Instant::now() < until);
         // Asked under the lock, so that every change that is published has been announced.
         if is_early || !is_wanted() {
             return Ok(None);
@@ -86,7 +92,9 @@ impl Core {
             state.save_failures.add();
             // It may have been published all the same, and be the only version that lists the latest chunks.
             let made = pending.publication(state.publications);
-            state.sources.keep(made, || self.shared().cluster.sessions.pin(made));
+            state
+                .sources
+                .keep(made, || self.shared().cluster.sessions.pin(made));
         }
         saved.map(Some)
     }
@@ -97,7 +105,9 @@ impl Core {
             return true;
         }
         // The answer to an earlier call may have been lost.
-        let Some(made) = current.filter(|id| state.count_publication(pending, *id)) else { return false };
+        let Some(made) = current.filter(|id| state.count_publication(pending, *id)) else {
+            return false;
+        };
         state.base = Some(self.shared().cluster.sessions.pin(made));
         state.slots.forget_base();
         true
@@ -111,10 +121,18 @@ impl Core {
         set: SetAttr,
     ) -> Result<Attr, Error> {
         self.in_time(occasion, "trimming", self.trim(state)).await?;
-        let copies = self.in_time(occasion, "storing", self.store_copies(state, pending)).await?;
+        let copies = self
+            .in_time(occasion, "storing", self.store_copies(state, pending))
+            .await?;
         let size = self.size.load(Ordering::Acquire);
-        state.slots.resize(chunk_count(size, u32::try_from(self.chunk_size).expect("chunks are small")));
-        let changed = state.slots.differences().map(|(index, slot)| (index, copies.get(&index).unwrap_or(slot)));
+        state.slots.resize(chunk_count(
+            size,
+            u32::try_from(self.chunk_size).expect("chunks are small"),
+        ));
+        let changed = state
+            .slots
+            .differences()
+            .map(|(index, slot)| (index, copies.get(&index).unwrap_or(slot)));
         let base = state.base.as_ref().map(Pin::file_id);
         let op = self.changes_op(pending, base, size, changed, set, false)?;
         crash::point(Point::PublishStored);
@@ -154,12 +172,23 @@ impl Core {
             // Every call in it has its own limit, which grows while a slow link is busy.
             return step.await;
         }
-        let late = |_| Error::new(ErrorCode::TimedOut, format!("inode {}: {what} takes too long", self.ino));
-        timeout(self.step_timeout(occasion), step).await.map_err(late)?
+        let late = |_| {
+            Error::new(
+                ErrorCode::TimedOut,
+                format!("inode {}: {what} takes too long", self.ino),
+            )
+        };
+        timeout(self.step_timeout(occasion), step)
+            .await
+            .map_err(late)?
     }
 
     /// Stores copies of the open chunks that have changed, and waits for the chunks on their way.
-    async fn store_copies(&self, state: &mut State, pending: FileId) -> Result<BTreeMap<u64, Slot>, Error> {
+    async fn store_copies(
+        &self,
+        state: &mut State,
+        pending: FileId,
+    ) -> Result<BTreeMap<u64, Slot>, Error> {
         while let Some((_, upload)) = state.slots.any_sending() {
             upload.wait().await.as_ref().map_err(Clone::clone)?;
             state.slots.reap();
@@ -168,8 +197,15 @@ impl Core {
         for (index, slot) in state.slots.differences() {
             if let Slot::Open(open) = slot {
                 let data = open.buffer.bytes();
-                let chunk = store::store(self.shared(), pending, index, &self.attempts, &data).await?;
-                copies.insert(index, Slot::Stored(Box::new(StoredChunk { chunk, recorded: false })));
+                let chunk =
+                    store::store(self.shared(), pending, index, &self.attempts, &data).await?;
+                copies.insert(
+                    index,
+                    Slot::Stored(Box::new(StoredChunk {
+                        chunk,
+                        recorded: false,
+                    })),
+                );
             }
         }
         Ok(copies)

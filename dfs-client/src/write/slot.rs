@@ -78,13 +78,24 @@ impl Upload {
         permit: OwnedSemaphorePermit,
         keep: bool,
     ) -> Arc<Self> {
-        let upload =
-            Arc::new(Self { bytes: Mutex::new(Some(buffer.clone())), outcome: OnceLock::new(), done: Notify::new() });
-        let (this, tasks) = (upload.clone(), target.shared.cluster.tasks.clone());
+        let upload = Arc::new(Self {
+            bytes: Mutex::new(Some(buffer.clone())),
+            outcome: OnceLock::new(),
+            done: Notify::new(),
+        });
+        let this = upload.clone();
+        let tasks = target.shared.cluster.tasks.clone();
         tasks.spawn(async move {
             let data = buffer.bytes();
             drop(buffer);
-            let outcome = store::store(&target.shared, target.file_id, index, &target.attempts, &data).await;
+            let outcome = store::store(
+                &target.shared,
+                target.file_id,
+                index,
+                &target.attempts,
+                &data,
+            )
+            .await;
             drop(data);
             this.settle(&target, outcome, keep);
             drop(permit);
@@ -99,7 +110,10 @@ impl Upload {
             Ok(chunk) => {
                 let buffer = self.lock().take();
                 if let Some(buffer) = buffer.filter(|_| keep) {
-                    target.shared.tails.put(&target.shared.budget, chunk.id, buffer);
+                    target
+                        .shared
+                        .tails
+                        .put(&target.shared.budget, chunk.id, buffer);
                 }
             }
             Err(error) => {
@@ -157,14 +171,24 @@ impl Slots {
     pub(crate) fn from_stored(chunks: impl IntoIterator<Item = ChunkRef>) -> Self {
         let slot = |chunk: ChunkRef| match chunk.is_hole() {
             true => Slot::Hole,
-            false => Slot::Stored(Box::new(StoredChunk { chunk, recorded: true })),
+            false => Slot::Stored(Box::new(StoredChunk {
+                chunk,
+                recorded: true,
+            })),
         };
         let slots: Vec<Slot> = chunks.into_iter().map(slot).collect();
-        Self { kept: slots.len() as u64, slots, ..Self::default() }
+        Self {
+            kept: slots.len() as u64,
+            slots,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn get(&self, index: u64) -> &Slot {
-        usize::try_from(index).ok().and_then(|index| self.slots.get(index)).unwrap_or(&Slot::Hole)
+        usize::try_from(index)
+            .ok()
+            .and_then(|index| self.slots.get(index))
+            .unwrap_or(&Slot::Hole)
     }
 
     /// The open chunk in a slot, if there is one.
@@ -229,21 +253,35 @@ impl Slots {
     /// The open chunk that was written longest ago, except `but`.
     pub(crate) fn oldest_open(&self, but: Option<u64>) -> Option<u64> {
         let others = self.open.iter().filter(|(index, _)| Some(**index) != but);
-        others.min_by_key(|(_, turn)| **turn).map(|(index, _)| *index)
+        others
+            .min_by_key(|(_, turn)| **turn)
+            .map(|(index, _)| *index)
     }
 
     pub(crate) fn any_sending(&self) -> Option<(u64, Arc<Upload>)> {
-        self.sending.first_key_value().map(|(index, upload)| (*index, upload.clone()))
+        self.sending
+            .first_key_value()
+            .map(|(index, upload)| (*index, upload.clone()))
     }
 
     /// Turns finished uploads into stored chunks.
     pub(crate) fn reap(&mut self) {
-        let done: Vec<u64> =
-            self.sending.iter().filter(|(_, upload)| upload.outcome().is_some()).map(|(index, _)| *index).collect();
+        let done: Vec<u64> = self
+            .sending
+            .iter()
+            .filter(|(_, upload)| upload.outcome().is_some())
+            .map(|(index, _)| *index)
+            .collect();
         for index in done {
             if let Some(Ok(chunk)) = self.sending.get(&index).and_then(|upload| upload.outcome()) {
                 let chunk = chunk.clone();
-                self.set(index, Slot::Stored(Box::new(StoredChunk { chunk, recorded: false })));
+                self.set(
+                    index,
+                    Slot::Stored(Box::new(StoredChunk {
+                        chunk,
+                        recorded: false,
+                    })),
+                );
             }
         }
     }
@@ -265,7 +303,9 @@ impl Slots {
     /// Like [`Self::changed`], however many there are.
     pub(crate) fn differences(&self) -> impl Iterator<Item = (u64, &Slot)> {
         let changed = self.changed.range(..self.kept).copied();
-        changed.chain(self.kept..self.slots.len() as u64).map(|index| (index, self.get(index)))
+        changed
+            .chain(self.kept..self.slots.len() as u64)
+            .map(|index| (index, self.get(index)))
     }
 
     /// Notes that every slot may differ from the version that was published last.

@@ -24,7 +24,10 @@ pub(crate) struct Writers {
 
 impl Writers {
     pub(crate) fn new() -> Self {
-        Self { begun: Instant::now(), all: Mutex::default() }
+        Self {
+            begun: Instant::now(),
+            all: Mutex::default(),
+        }
     }
 
     pub(super) fn add(&self, core: &Arc<Core>) {
@@ -47,11 +50,16 @@ impl Writers {
 
     /// The writers without a write for at least `least`, the longest idle ones first.
     fn unused(&self, least: Duration) -> Vec<Arc<Core>> {
-        let before = self.now_ms().saturating_sub(u64::try_from(least.as_millis()).unwrap_or(u64::MAX));
+        let before = self
+            .now_ms()
+            .saturating_sub(u64::try_from(least.as_millis()).unwrap_or(u64::MAX));
         let used = |core: &Arc<Core>| core.used_ms.load(Ordering::Relaxed);
         let mut found: Vec<_> = {
             let all = self.all.lock();
-            all.iter().filter_map(Weak::upgrade).filter(|core| used(core) <= before).collect()
+            all.iter()
+                .filter_map(Weak::upgrade)
+                .filter(|core| used(core) <= before)
+                .collect()
         };
         found.sort_by_cached_key(used);
         found
@@ -62,9 +70,16 @@ impl Writers {
     pub(super) fn free_lost(&self) -> bool {
         let all: Vec<_> = {
             let all = self.all.lock();
-            all.iter().filter_map(Weak::upgrade).filter(|core| core.is_lost()).collect()
+            all.iter()
+                .filter_map(Weak::upgrade)
+                .filter(|core| core.is_lost())
+                .collect()
         };
-        let free = |core: &Arc<Core>| core.state.try_lock().is_ok_and(|mut state| state.slots.drop_open());
+        let free = |core: &Arc<Core>| {
+            core.state
+                .try_lock()
+                .is_ok_and(|mut state| state.slots.drop_open())
+        };
         all.iter().filter(|core| free(core)).count() > 0
     }
 }
@@ -79,17 +94,25 @@ impl Core {
     /// `None` if memory is free already, or if all other writers are in use.
     pub(super) async fn spill(&self) -> Option<Arc<Upload>> {
         let shared = self.shared();
-        let least = if shared.budget.is_far_exceeded() { Duration::ZERO } else { IDLE_AFTER };
+        let least = if shared.budget.is_far_exceeded() {
+            Duration::ZERO
+        } else {
+            IDLE_AFTER
+        };
         for other in shared.writers.unused(least) {
             // A locked state belongs to an operation in progress, like our own.
-            let Ok(mut state) = other.state.try_lock() else { continue };
+            let Ok(mut state) = other.state.try_lock() else {
+                continue;
+            };
             // `check` would make the writer of an idle file fail if its session has ended, although nothing of it is lost.
             if other.is_lost() {
                 continue;
             }
             state.slots.reap();
             if state.slots.any_sending().is_none() {
-                let Some(index) = state.slots.oldest_open(None) else { continue };
+                let Some(index) = state.slots.oldest_open(None) else {
+                    continue;
+                };
                 if let Err(error) = other.send(&mut state, index).await {
                     other.fail(error);
                     continue;

@@ -46,10 +46,18 @@ pub(crate) async fn store(
     let sums = shared.hashing.sums(data).await;
     let options = &shared.options;
     // Leaves time for a second attempt if the first one meets a node that does not answer.
-    let once = chunk::limit(options.rpc_timeout + ANSWER_TIME, data.len() as u64).min(options.deadline);
-    let _turn = shared.patience(options.deadline).wait(shared.nodes.turn()).await.map_err(|late| {
-        Error::new(ErrorCode::Io, format!("storing chunk {index}: the chunks before it are not stored yet: {late}"))
-    })?;
+    let once =
+        chunk::limit(options.rpc_timeout + ANSWER_TIME, data.len() as u64).min(options.deadline);
+    let _turn = shared
+        .patience(options.deadline)
+        .wait(shared.nodes.turn())
+        .await
+        .map_err(|late| {
+            Error::new(
+                ErrorCode::Io,
+                format!("storing chunk {index}: the chunks before it are not stored yet: {late}"),
+            )
+        })?;
     let mut patience = shared.nodes.patience(options.deadline.max(once * 2));
     let mut state = Attempting {
         shared,
@@ -61,11 +69,18 @@ pub(crate) async fn store(
     };
     loop {
         let chunk_id = ChunkId::derive(file_id, index, attempts.fetch_add(1, Ordering::Relaxed));
-        let attempt = patience.wait(state.attempt(file_id, chunk_id, data, &sums)).await;
+        let attempt = patience
+            .wait(state.attempt(file_id, chunk_id, data, &sums))
+            .await;
         let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
             Ok(replicas) => {
                 let length = u32::try_from(data.len()).expect("chunks are shorter than 4 GiB");
-                return Ok(ChunkRef { id: chunk_id, length, sha256: sums.sha256, replicas: replicas.into() });
+                return Ok(ChunkRef {
+                    id: chunk_id,
+                    length,
+                    sha256: sums.sha256,
+                    replicas: replicas.into(),
+                });
             }
             Err(error) => error,
         };
@@ -82,25 +97,44 @@ impl Attempting<'_> {
         data: &Bytes,
         sums: &Sums,
     ) -> Result<Result<Vec<NodeId>, RpcError>, Error> {
-        let Placement { nodes: mut placement, write_quorum } =
-            self.shared.placements.take().await.map_err(|mut error| {
-                error.tried.append(&mut self.tried);
-                error
-            })?;
+        let Placement {
+            nodes: mut placement,
+            write_quorum,
+        } = self.shared.placements.take().await.map_err(|mut error| {
+            error.tried.append(&mut self.tried);
+            error
+        })?;
         let (cluster_id, settings) = self.shared.known().await?;
-        let write_quorum = if write_quorum == 0 { settings.write_quorum } else { write_quorum };
+        let write_quorum = if write_quorum == 0 {
+            settings.write_quorum
+        } else {
+            write_quorum
+        };
         let nodes = &self.shared.nodes;
         let misled = |id: &NodeId| nodes.get(*id).is_some_and(|node| node.misled_lately());
         if let Some(lead) = placement.iter().position(|id| !misled(id)) {
             placement[..=lead].rotate_right(1);
         }
         let Some((primary, others)) = placement.split_first() else {
-            return Ok(Err(RpcError::new(ErrorCode::NotEnoughNodes, "a placement without nodes")));
+            return Ok(Err(RpcError::new(
+                ErrorCode::NotEnoughNodes,
+                "a placement without nodes",
+            )));
         };
         let Some(primary) = nodes.get(*primary) else {
-            return Ok(Err(RpcError::new(ErrorCode::Internal, format!("node {primary} has no address"))));
+            return Ok(Err(RpcError::new(
+                ErrorCode::Internal,
+                format!("node {primary} has no address"),
+            )));
         };
-        let put = chunk::Put { cluster_id, file_id, chunk_id, data: data.clone(), sums, write_quorum };
+        let put = chunk::Put {
+            cluster_id,
+            file_id,
+            chunk_id,
+            data: data.clone(),
+            sums,
+            write_quorum,
+        };
         let outcome = chunk::put(nodes, &primary, others, self.once, put).await;
         Ok(self.judge(&primary, write_quorum, outcome))
     }
@@ -114,7 +148,8 @@ impl Attempting<'_> {
         let nodes = &self.shared.nodes;
         match outcome {
             Ok(stored) => {
-                let mut message = format!("only {} of {quorum} copies are durable", stored.nodes.len());
+                let mut message =
+                    format!("only {} of {quorum} copies are durable", stored.nodes.len());
                 for (node, error) in &stored.failed {
                     nodes.failed(*node);
                     tracing::debug!(%node, %error, "a replica was not written");
@@ -140,8 +175,16 @@ impl Attempting<'_> {
     }
 
     /// Waits before the next attempt, or returns the final error.
-    async fn pause(&mut self, index: u64, error: RpcError, patience: &mut Patience<'_>) -> Result<(), Error> {
-        let final_now = matches!(error.code, ErrorCode::WrongCluster | ErrorCode::Incompatible | ErrorCode::TooLarge);
+    async fn pause(
+        &mut self,
+        index: u64,
+        error: RpcError,
+        patience: &mut Patience<'_>,
+    ) -> Result<(), Error> {
+        let final_now = matches!(
+            error.code,
+            ErrorCode::WrongCluster | ErrorCode::Incompatible | ErrorCode::TooLarge
+        );
         self.attempts_left -= 1;
         // The first retry comes almost at once, because other nodes are probably healthy.
         let delay = match self.backoff.attempts() {
@@ -154,8 +197,17 @@ impl Attempting<'_> {
                 code if final_now => code,
                 _ => ErrorCode::Io,
             };
-            let message = format!("storing chunk {index}: {} (limit {:?})", error.message, patience.limit());
-            return Err(Error { code, message, tried: std::mem::take(&mut self.tried), is_local: false });
+            let message = format!(
+                "storing chunk {index}: {} (limit {:?})",
+                error.message,
+                patience.limit()
+            );
+            return Err(Error {
+                code,
+                message,
+                tried: std::mem::take(&mut self.tried),
+                is_local: false,
+            });
         }
         tokio::select! {
             _ = patience.wait(tokio::time::sleep(delay)) => Ok(()),

@@ -36,20 +36,26 @@ impl Core {
     async fn plan(&self, offset: u64, len: usize) -> Result<Vec<Part>, Error> {
         let mut state = self.lock().await?;
         state.slots.reap();
-        let end = offset.saturating_add(len as u64).min(self.size.load(Ordering::Acquire));
-        let (mut at, mut plan) = (offset, Vec::new());
+        let end = offset
+            .saturating_add(len as u64)
+            .min(self.size.load(Ordering::Acquire));
+        let mut at = offset;
+        let mut plan = Vec::new();
         while at < end {
-            let (index, within) = (at / self.chunk_size, at % self.chunk_size);
+            let index = at / self.chunk_size;
+            let within = at % self.chunk_size;
             let want = (end - at).min(self.chunk_size - within);
-            let (within, want) =
-                (usize::try_from(within).expect("small"), usize::try_from(want).expect("at most a chunk"));
+            let within = usize::try_from(within).expect("small");
+            let want = usize::try_from(want).expect("at most a chunk");
             let has = |length: usize| want.min(length.saturating_sub(within));
             let given = match state.slots.get(index) {
                 Slot::Hole => 0,
                 Slot::Open(open) => {
                     let given = has(open.buffer.len());
                     if given > 0 {
-                        plan.push(Part::Here(Bytes::copy_from_slice(&open.buffer.as_slice()[within..within + given])));
+                        plan.push(Part::Here(Bytes::copy_from_slice(
+                            &open.buffer.as_slice()[within..within + given],
+                        )));
                     }
                     given
                 }
@@ -67,7 +73,9 @@ impl Core {
                         self.plan_stored(&mut plan, chunk, index, within, want)
                     }
                 },
-                Slot::Stored(stored) => self.plan_stored(&mut plan, &stored.chunk, index, within, want),
+                Slot::Stored(stored) => {
+                    self.plan_stored(&mut plan, &stored.chunk, index, within, want)
+                }
             };
             if given < want {
                 plan.push(Part::Zeros(want - given));
@@ -77,7 +85,14 @@ impl Core {
         Ok(plan)
     }
 
-    fn plan_stored(&self, plan: &mut Vec<Part>, chunk: &ChunkRef, index: u64, within: usize, want: usize) -> usize {
+    fn plan_stored(
+        &self,
+        plan: &mut Vec<Part>,
+        chunk: &ChunkRef,
+        index: u64,
+        within: usize,
+        want: usize,
+    ) -> usize {
         let given = want.min((chunk.length as usize).saturating_sub(within));
         if given > 0 {
             plan.push(match self.shared().tails.peek(chunk.id, within, given) {

@@ -15,11 +15,39 @@ async fn copies_on_a_node_that_joins_during_a_check_are_found() {
     let newcomer = cluster.meta.state.lock().nodes.pop().expect("four nodes");
     let check = Fsck::new(&dfs, false).await.expect("begins");
     cluster.meta.state.lock().nodes.push(newcomer);
-    let created = dfs.create(InodeId::ROOT, b"f", NewFile::default()).await.expect("created");
+    let created = dfs
+        .create(InodeId::ROOT, b"f", NewFile::default())
+        .await
+        .expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
-    writer.write_at(0, &pattern(8 * CHUNK as usize, 1)).await.expect("written");
-    let ino = writer.publish_and_finish(SetAttr::default()).await.expect("published").ino;
-    assert!(cluster.meta.replicated(ino.0).iter().any(|chunk| chunk.replicas.contains(&4)));
-    let found = check.check(&[Subject { path: b"f".to_vec(), ino }], |_| ()).await.expect("checks");
-    assert!(found.is_empty() && cluster.meta.state.lock().reports.is_empty(), "{found:?}");
+    writer
+        .write_at(0, &pattern(8 * CHUNK as usize, 1))
+        .await
+        .expect("written");
+    let ino = writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published")
+        .ino;
+    assert!(
+        cluster
+            .meta
+            .replicated(ino.0)
+            .iter()
+            .any(|chunk| chunk.replicas.contains(&4))
+    );
+    let found = check
+        .check(
+            &[Subject {
+                path: b"f".to_vec(),
+                ino,
+            }],
+            |_| (),
+        )
+        .await
+        .expect("checks");
+    assert!(
+        found.is_empty() && cluster.meta.state.lock().reports.is_empty(),
+        "{found:?}"
+    );
 }

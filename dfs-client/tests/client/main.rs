@@ -42,12 +42,19 @@ impl Cluster {
         for id in 1..=storage {
             nodes.push(Storage::start(id, registry.clone()).await);
         }
-        let meta = Meta::new(chunk_size, nodes.iter().map(|node| node.address()).collect());
+        let meta = Meta::new(
+            chunk_size,
+            nodes.iter().map(|node| node.address()).collect(),
+        );
         let mut listening = Vec::new();
         for number in 0..metas {
             listening.push(MetaNode::start(number, meta.clone()).await);
         }
-        Self { meta, metas: listening, storage: nodes }
+        Self {
+            meta,
+            metas: listening,
+            storage: nodes,
+        }
     }
 
     pub(crate) fn options(&self) -> Options {

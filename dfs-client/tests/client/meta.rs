@@ -111,8 +111,16 @@ struct Service {
 
 impl Meta {
     pub(crate) fn new(chunk_size: u32, storage: Vec<v1::NodeAddress>) -> Arc<Self> {
-        let root = Inode { attr: attr(1, v1::FileKind::Directory), layout: None };
-        let state = State { next: 1, inodes: [(1, root)].into(), nodes: storage, ..State::default() };
+        let root = Inode {
+            attr: attr(1, v1::FileKind::Directory),
+            layout: None,
+        };
+        let state = State {
+            next: 1,
+            inodes: [(1, root)].into(),
+            nodes: storage,
+            ..State::default()
+        };
         Arc::new(Self {
             chunk_size,
             state: Mutex::new(state),
@@ -147,7 +155,11 @@ impl Meta {
     }
 
     pub(crate) fn layout(&self, ino: u64) -> Option<v1::Layout> {
-        self.state.lock().inodes.get(&ino).and_then(|inode| inode.layout.clone())
+        self.state
+            .lock()
+            .inodes
+            .get(&ino)
+            .and_then(|inode| inode.layout.clone())
     }
 
     pub(crate) fn replicated(&self, ino: u64) -> Vec<v1::ChunkRef> {
@@ -164,8 +176,13 @@ impl MetaNode {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
         let address = listener.local_addr().expect("bound").to_string();
         meta.addresses.lock().push(address.clone());
-        let (stop, frozen) = (CancellationToken::new(), Arc::new(AtomicBool::new(false)));
-        let service = Service { number, meta, frozen: frozen.clone() };
+        let stop = CancellationToken::new();
+        let frozen = Arc::new(AtomicBool::new(false));
+        let service = Service {
+            number,
+            meta,
+            frozen: frozen.clone(),
+        };
         let server = transport::server()
             .add_service(MetadataServiceServer::new(service.clone()))
             .add_service(AdminServiceServer::new(service));
@@ -176,7 +193,11 @@ impl MetaNode {
                 () = stopped.cancelled() => {}
             }
         });
-        Self { address, stop, frozen }
+        Self {
+            address,
+            stop,
+            frozen,
+        }
     }
 
     /// Breaks all connections and stops to listen.
@@ -192,7 +213,13 @@ impl MetaNode {
 }
 
 fn attr(ino: u64, kind: v1::FileKind) -> v1::Attr {
-    v1::Attr { ino, kind: kind.into(), mode: 0o644, nlink: 1, ..Default::default() }
+    v1::Attr {
+        ino,
+        kind: kind.into(),
+        mode: 0o644,
+        nlink: 1,
+        ..Default::default()
+    }
 }
 
 fn listed(layout: &v1::Layout) -> &[v1::ChunkRef] {
@@ -212,15 +239,29 @@ impl State {
         self.next
     }
 
-    fn name(&mut self, parent: u64, name: &Bytes, kind: v1::FileKind) -> Result<v1::MutateResponse, RpcError> {
+    fn name(
+        &mut self,
+        parent: u64,
+        name: &Bytes,
+        kind: v1::FileKind,
+    ) -> Result<v1::MutateResponse, RpcError> {
         if self.names.contains_key(&(parent, name.to_vec())) {
             return fail(ErrorCode::AlreadyExists);
         }
         let ino = self.fresh();
         self.names.insert((parent, name.to_vec()), ino);
         let attr = attr(ino, kind);
-        self.inodes.insert(ino, Inode { attr: attr.clone(), layout: None });
-        Ok(v1::MutateResponse { attr: Some(attr), ..Default::default() })
+        self.inodes.insert(
+            ino,
+            Inode {
+                attr: attr.clone(),
+                layout: None,
+            },
+        );
+        Ok(v1::MutateResponse {
+            attr: Some(attr),
+            ..Default::default()
+        })
     }
 
     /// Removes an entry and its inode.
@@ -236,15 +277,31 @@ impl State {
         self.names.insert((parent, name.to_vec()), ino);
     }
 
-    fn open_write(&mut self, session: u64, ino: u64, draw: &[u8]) -> Result<v1::MutateResponse, RpcError> {
-        let Some(inode) = self.inodes.get(&ino) else { return fail(ErrorCode::NotFound) };
+    fn open_write(
+        &mut self,
+        session: u64,
+        ino: u64,
+        draw: &[u8],
+    ) -> Result<v1::MutateResponse, RpcError> {
+        let Some(inode) = self.inodes.get(&ino) else {
+            return fail(ErrorCode::NotFound);
+        };
         let attr = Some(inode.attr.clone());
         let file_id = FileId::drawn(draw.try_into().expect("16 bytes"));
         self.pending.insert(file_id, (session, ino));
-        Ok(v1::MutateResponse { attr, file_id: id_bytes(file_id.as_bytes()), ..Default::default() })
+        Ok(v1::MutateResponse {
+            attr,
+            file_id: id_bytes(file_id.as_bytes()),
+            ..Default::default()
+        })
     }
 
-    fn apply(&mut self, session: u64, chunk_size: u32, op: &Op) -> Result<v1::MutateResponse, RpcError> {
+    fn apply(
+        &mut self,
+        session: u64,
+        chunk_size: u32,
+        op: &Op,
+    ) -> Result<v1::MutateResponse, RpcError> {
         match op {
             Op::Create(create) => {
                 if let Some(ino) = self.names.get(&(create.parent, create.name.to_vec())) {
@@ -252,7 +309,11 @@ impl State {
                         return fail(ErrorCode::AlreadyExists);
                     }
                     let attr = Some(self.inodes[ino].attr.clone());
-                    return Ok(v1::MutateResponse { attr, existed: true, ..Default::default() });
+                    return Ok(v1::MutateResponse {
+                        attr,
+                        existed: true,
+                        ..Default::default()
+                    });
                 }
                 let made = self.name(create.parent, &create.name, v1::FileKind::File)?;
                 let ino = made.attr.as_ref().map_or(0, |attr| attr.ino);
@@ -274,9 +335,14 @@ impl State {
             Op::CommitChanges(_) if self.is_old => fail(ErrorCode::InvalidArgument),
             Op::CommitChanges(changes) => self.commit_changes(session, chunk_size, changes),
             Op::SetAttr(set) => {
-                let Some(inode) = self.inodes.get_mut(&set.ino) else { return fail(ErrorCode::NotFound) };
+                let Some(inode) = self.inodes.get_mut(&set.ino) else {
+                    return fail(ErrorCode::NotFound);
+                };
                 inode.attr.mtime_ns = set.mtime_ns.unwrap_or(inode.attr.mtime_ns);
-                Ok(v1::MutateResponse { attr: Some(inode.attr.clone()), ..Default::default() })
+                Ok(v1::MutateResponse {
+                    attr: Some(inode.attr.clone()),
+                    ..Default::default()
+                })
             }
             _ => fail(ErrorCode::NotSupported),
         }
@@ -289,18 +355,37 @@ impl State {
         chunk_size: u32,
         changes: &v1::CommitChanges,
     ) -> Result<v1::MutateResponse, RpcError> {
-        let pending = self.pending.get(&FileId::from_slice(&changes.file_id).expect("an id"));
-        let Some((_, ino)) = pending.copied() else { return fail(ErrorCode::Stale) };
+        let pending = self
+            .pending
+            .get(&FileId::from_slice(&changes.file_id).expect("an id"));
+        let Some((_, ino)) = pending.copied() else {
+            return fail(ErrorCode::Stale);
+        };
         let base = Some(&changes.base).filter(|base| base.iter().any(|byte| *byte != 0));
-        let commit = self.whole(changes, base.map(|id| self.versions[id].clone()), chunk_size);
+        let commit = self.whole(
+            changes,
+            base.map(|id| self.versions[id].clone()),
+            chunk_size,
+        );
         let Inode { attr, layout } = &self.inodes[&ino];
         if layout.as_ref().map(|layout| &layout.file_id) != base {
             let wanted: Vec<_> = commit.chunks.iter().map(|chunk| &chunk.chunk_id).collect();
             let is_repeated = layout.as_ref().is_some_and(|layout| {
-                layout.size == commit.size && listed(layout).iter().map(|chunk| &chunk.chunk_id).eq(wanted)
+                layout.size == commit.size
+                    && listed(layout)
+                        .iter()
+                        .map(|chunk| &chunk.chunk_id)
+                        .eq(wanted)
             });
-            let again = v1::MutateResponse { attr: Some(attr.clone()), ..Default::default() };
-            return if is_repeated { Ok(again) } else { fail(ErrorCode::Stale) };
+            let again = v1::MutateResponse {
+                attr: Some(attr.clone()),
+                ..Default::default()
+            };
+            return if is_repeated {
+                Ok(again)
+            } else {
+                fail(ErrorCode::Stale)
+            };
         }
         if base.is_none() && !self.names.values().any(|named| *named == ino) {
             return fail(ErrorCode::AlreadyExists);
@@ -309,11 +394,34 @@ impl State {
     }
 
     /// What a publication of changes means.
-    fn whole(&self, changes: &v1::CommitChanges, base: Option<v1::Layout>, chunk_size: u32) -> v1::CommitFile {
-        let v1::CommitChanges { file_id, size, chunks: changed, set, done, .. } = changes.clone();
+    fn whole(
+        &self,
+        changes: &v1::CommitChanges,
+        base: Option<v1::Layout>,
+        chunk_size: u32,
+    ) -> v1::CommitFile {
+        let v1::CommitChanges {
+            file_id,
+            size,
+            chunks: changed,
+            set,
+            done,
+            ..
+        } = changes.clone();
         let known = |chunk: v1::ChunkRef| {
-            let v1::ChunkRef { chunk_id, length, sha256, .. } = chunk;
-            v1::CommittedChunk { chunk_id, length, sha256, replicas: vec![], slots: 1 }
+            let v1::ChunkRef {
+                chunk_id,
+                length,
+                sha256,
+                ..
+            } = chunk;
+            v1::CommittedChunk {
+                chunk_id,
+                length,
+                sha256,
+                replicas: vec![],
+                slots: 1,
+            }
         };
         let mut chunks: Vec<_> = base.iter().flat_map(listed).cloned().map(known).collect();
         let count = usize::try_from(size.div_ceil(chunk_size.into())).expect("small");
@@ -323,7 +431,13 @@ impl State {
             let slots = index as usize..(index + chunk.slots) as usize;
             chunks[slots].fill(v1::CommittedChunk { slots: 1, ..chunk });
         }
-        v1::CommitFile { file_id, size, chunks, set, done }
+        v1::CommitFile {
+            file_id,
+            size,
+            chunks,
+            set,
+            done,
+        }
     }
 
     fn commit(
@@ -333,22 +447,33 @@ impl State {
         commit: &v1::CommitFile,
     ) -> Result<v1::MutateResponse, RpcError> {
         let pending = FileId::from_slice(&commit.file_id).expect("an id");
-        let Some((owner, ino)) = self.pending.get(&pending).copied() else { return fail(ErrorCode::Stale) };
-        assert_eq!(owner, session, "a commit in the session of its pending version");
+        let Some((owner, ino)) = self.pending.get(&pending).copied() else {
+            return fail(ErrorCode::Stale);
+        };
+        assert_eq!(
+            owner, session,
+            "a commit in the session of its pending version"
+        );
         let mut chunks = Vec::new();
         for chunk in &commit.chunks {
             if chunk.chunk_id.iter().all(|byte| *byte == 0) {
                 assert_eq!(chunk.length, 0, "a hole has no bytes");
                 let holes = chunk.slots.max(1) as usize;
-                chunks.extend(std::iter::repeat_n(v1::ChunkRef::from(&dfs_common::ChunkRef::HOLE), holes));
+                chunks.extend(std::iter::repeat_n(
+                    v1::ChunkRef::from(&dfs_common::ChunkRef::HOLE),
+                    holes,
+                ));
                 continue;
             }
-            let known = self.chunks.entry(chunk.chunk_id.clone()).or_insert_with(|| v1::ChunkRef {
-                chunk_id: chunk.chunk_id.clone(),
-                length: chunk.length,
-                sha256: chunk.sha256.clone(),
-                replicas: vec![],
-            });
+            let known = self
+                .chunks
+                .entry(chunk.chunk_id.clone())
+                .or_insert_with(|| v1::ChunkRef {
+                    chunk_id: chunk.chunk_id.clone(),
+                    length: chunk.length,
+                    sha256: chunk.sha256.clone(),
+                    replicas: vec![],
+                });
             assert_eq!(
                 (known.length, &known.sha256),
                 (chunk.length, &chunk.sha256),
@@ -360,13 +485,20 @@ impl State {
             assert!(!known.replicas.is_empty(), "a chunk nobody has heard of");
             chunks.push(known.clone());
         }
-        assert_eq!(chunks.len() as u64, commit.size.div_ceil(chunk_size.into()), "one chunk a slot");
+        assert_eq!(
+            chunks.len() as u64,
+            commit.size.div_ceil(chunk_size.into()),
+            "one chunk a slot"
+        );
         let file_id = id_bytes(FileId::random().as_bytes());
         let layout = v1::Layout {
             file_id: file_id.clone(),
             size: commit.size,
             chunk_size,
-            kind: Some(v1::layout::Kind::Replicated(v1::ReplicatedLayout { chunks, nodes: self.nodes.clone() })),
+            kind: Some(v1::layout::Kind::Replicated(v1::ReplicatedLayout {
+                chunks,
+                nodes: self.nodes.clone(),
+            })),
         };
         let nlink = self.names.values().filter(|named| **named == ino).count();
         let inode = self.inodes.get_mut(&ino).expect("exists");
@@ -377,7 +509,10 @@ impl State {
         inode.attr.size = commit.size;
         inode.attr.file_id = file_id;
         inode.attr.generation += 1;
-        inode.attr.mtime_ns = commit.set.and_then(|set| set.mtime_ns).unwrap_or(inode.attr.mtime_ns);
+        inode.attr.mtime_ns = commit
+            .set
+            .and_then(|set| set.mtime_ns)
+            .unwrap_or(inode.attr.mtime_ns);
         self.versions.insert(layout.file_id.clone(), layout.clone());
         inode.layout = Some(layout);
         let attr = Some(inode.attr.clone());
@@ -387,7 +522,10 @@ impl State {
         if commit.done {
             self.pending.remove(&pending);
         }
-        Ok(v1::MutateResponse { attr, ..Default::default() })
+        Ok(v1::MutateResponse {
+            attr,
+            ..Default::default()
+        })
     }
 }
 
@@ -398,9 +536,13 @@ impl Service {
         }
         let leader = self.meta.leader.load(Ordering::SeqCst);
         if leader != self.number || self.meta.no_leader.load(Ordering::SeqCst) {
-            let hint =
-                (!self.meta.no_leader.load(Ordering::SeqCst)).then(|| self.meta.addresses.lock()[leader].clone());
-            return Err(RpcError { leader: hint, ..RpcError::from(ErrorCode::NotLeader) }.into());
+            let hint = (!self.meta.no_leader.load(Ordering::SeqCst))
+                .then(|| self.meta.addresses.lock()[leader].clone());
+            return Err(RpcError {
+                leader: hint,
+                ..RpcError::from(ErrorCode::NotLeader)
+            }
+            .into());
         }
         let mut state = self.meta.state.lock();
         *state.calls.entry(name).or_insert(0) += 1;
@@ -414,17 +556,32 @@ fn unsupported<T>() -> Answer<T> {
 
 #[tonic::async_trait]
 impl MetadataService for Service {
-    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Answer<v1::OpenSessionResponse> {
-        let v1::OpenSessionRequest { client_id: client, pins, .. } = request.into_inner();
+    async fn open_session(
+        &self,
+        request: Request<v1::OpenSessionRequest>,
+    ) -> Answer<v1::OpenSessionResponse> {
+        let v1::OpenSessionRequest {
+            client_id: client,
+            pins,
+            ..
+        } = request.into_inner();
         let mut state = self.enter("open_session").await?;
-        let open = state.clients.get(&client).copied().filter(|session| state.sessions.contains(session));
+        let open = state
+            .clients
+            .get(&client)
+            .copied()
+            .filter(|session| state.sessions.contains(session));
         let session_id = open.unwrap_or_else(|| {
             state.pinned = pins.into_iter().collect();
             state.fresh()
         });
         state.clients.insert(client, session_id);
         state.sessions.insert(session_id);
-        let settings = v1::ClusterSettings { chunk_size: self.meta.chunk_size, replication: 3, write_quorum: 2 };
+        let settings = v1::ClusterSettings {
+            chunk_size: self.meta.chunk_size,
+            replication: 3,
+            write_quorum: 2,
+        };
         Ok(Response::new(v1::OpenSessionResponse {
             session_id,
             lease_ms: self.meta.lease_ms.load(Ordering::SeqCst),
@@ -435,7 +592,10 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn renew_session(&self, request: Request<v1::RenewSessionRequest>) -> Answer<v1::RenewSessionResponse> {
+    async fn renew_session(
+        &self,
+        request: Request<v1::RenewSessionRequest>,
+    ) -> Answer<v1::RenewSessionResponse> {
         let request = request.into_inner();
         let mut state = self.enter("renew_session").await?;
         if !state.sessions.contains(&request.session_id) {
@@ -460,8 +620,14 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn close_session(&self, request: Request<v1::CloseSessionRequest>) -> Answer<v1::CloseSessionResponse> {
-        self.enter("close_session").await?.sessions.remove(&request.into_inner().session_id);
+    async fn close_session(
+        &self,
+        request: Request<v1::CloseSessionRequest>,
+    ) -> Answer<v1::CloseSessionResponse> {
+        self.enter("close_session")
+            .await?
+            .sessions
+            .remove(&request.into_inner().session_id);
         Ok(Response::new(v1::CloseSessionResponse {}))
     }
 
@@ -469,14 +635,21 @@ impl MetadataService for Service {
         let request = request.into_inner();
         let state = self.enter("lookup").await?;
         let ino = state.names.get(&(request.parent, request.name.to_vec()));
-        let attr = ino.map(|ino| state.inodes[ino].attr.clone()).ok_or(RpcError::from(ErrorCode::NotFound))?;
+        let attr = ino
+            .map(|ino| state.inodes[ino].attr.clone())
+            .ok_or(RpcError::from(ErrorCode::NotFound))?;
         Ok(Response::new(v1::AttrResponse { attr: Some(attr) }))
     }
 
     async fn get_attr(&self, request: Request<v1::GetAttrRequest>) -> Answer<v1::AttrResponse> {
         let state = self.enter("get_attr").await?;
-        let inode = state.inodes.get(&request.into_inner().ino).ok_or(RpcError::from(ErrorCode::NotFound))?;
-        Ok(Response::new(v1::AttrResponse { attr: Some(inode.attr.clone()) }))
+        let inode = state
+            .inodes
+            .get(&request.into_inner().ino)
+            .ok_or(RpcError::from(ErrorCode::NotFound))?;
+        Ok(Response::new(v1::AttrResponse {
+            attr: Some(inode.attr.clone()),
+        }))
     }
 
     async fn read_dir(&self, request: Request<v1::ReadDirRequest>) -> Answer<v1::ReadDirResponse> {
@@ -485,12 +658,24 @@ impl MetadataService for Service {
         if !state.inodes.contains_key(&parent) {
             return Err(RpcError::from(ErrorCode::NotFound).into());
         }
-        let names = state.names.iter().filter(|((within, _), _)| *within == parent);
+        let names = state
+            .names
+            .iter()
+            .filter(|((within, _), _)| *within == parent);
         let entries = names.map(|((_, name), ino)| {
             let attr = state.inodes[ino].attr.clone();
-            v1::DirEntry { name: name.clone().into(), ino: *ino, kind: attr.kind, attr: Some(attr) }
+            v1::DirEntry {
+                name: name.clone().into(),
+                ino: *ino,
+                kind: attr.kind,
+                attr: Some(attr),
+            }
         });
-        let page = v1::ReadDirResponse { entries: entries.collect(), end: true, parent: 1 };
+        let page = v1::ReadDirResponse {
+            entries: entries.collect(),
+            end: true,
+            parent: 1,
+        };
         if let Some(change) = state.after_listings.pop_front() {
             change(&mut state);
         }
@@ -502,9 +687,15 @@ impl MetadataService for Service {
     async fn get_xattr(&self, _: Request<v1::GetXattrRequest>) -> Answer<v1::GetXattrResponse> {
         unsupported()
     }
-    async fn list_xattr(&self, request: Request<v1::ListXattrRequest>) -> Answer<v1::ListXattrResponse> {
+    async fn list_xattr(
+        &self,
+        request: Request<v1::ListXattrRequest>,
+    ) -> Answer<v1::ListXattrResponse> {
         let state = self.enter("list_xattr").await?;
-        state.inodes.get(&request.into_inner().ino).ok_or(RpcError::from(ErrorCode::NotFound))?;
+        state
+            .inodes
+            .get(&request.into_inner().ino)
+            .ok_or(RpcError::from(ErrorCode::NotFound))?;
         Ok(Response::new(v1::ListXattrResponse::default()))
     }
     async fn lock(&self, request: Request<v1::LockRequest>) -> Answer<v1::LockResponse> {
@@ -537,7 +728,10 @@ impl MetadataService for Service {
                 return Err(RpcError::from(ErrorCode::SessionExpired).into());
             }
             let key = (request.session_id, request.seq);
-            assert!(request.seq > request.acked, "a seq that was acknowledged is not used again");
+            assert!(
+                request.seq > request.acked,
+                "a seq that was acknowledged is not used again"
+            );
             state.acked = state.acked.max(request.acked);
             match state.outcomes.get(&key) {
                 Some(outcome) => outcome.clone(),
@@ -550,43 +744,76 @@ impl MetadataService for Service {
                 }
             }
         };
-        tokio::time::sleep(Duration::from_millis(self.meta.mutate_delay_ms.load(Ordering::SeqCst))).await;
+        tokio::time::sleep(Duration::from_millis(
+            self.meta.mutate_delay_ms.load(Ordering::SeqCst),
+        ))
+        .await;
         let lose = |left: u32| left.checked_sub(1);
-        if self.meta.lose_answers.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose).is_ok() {
+        if self
+            .meta
+            .lose_answers
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose)
+            .is_ok()
+        {
             return Err(Status::unavailable("the connection broke"));
         }
-        Ok(Response::new(v1::MutateResponse { now_ns: self.meta.now_ns.load(Ordering::SeqCst), ..outcome? }))
+        Ok(Response::new(v1::MutateResponse {
+            now_ns: self.meta.now_ns.load(Ordering::SeqCst),
+            ..outcome?
+        }))
     }
 
     async fn get_file(&self, request: Request<v1::GetFileRequest>) -> Answer<v1::GetFileResponse> {
-        let Some(v1::get_file_request::By::Ino(ino)) = request.into_inner().by else { return unsupported() };
+        let Some(v1::get_file_request::By::Ino(ino)) = request.into_inner().by else {
+            return unsupported();
+        };
         let state = self.enter("get_file").await?;
-        let inode = state.inodes.get(&ino).ok_or(RpcError::from(ErrorCode::NotFound))?.clone();
+        let inode = state
+            .inodes
+            .get(&ino)
+            .ok_or(RpcError::from(ErrorCode::NotFound))?
+            .clone();
         let layout = inode.layout.ok_or(RpcError::from(ErrorCode::NotFound))?;
-        Ok(Response::new(v1::GetFileResponse { attr: Some(inode.attr), layout: Some(layout) }))
+        Ok(Response::new(v1::GetFileResponse {
+            attr: Some(inode.attr),
+            layout: Some(layout),
+        }))
     }
 
-    async fn allocate_chunks(&self, request: Request<v1::AllocateChunksRequest>) -> Answer<v1::AllocateChunksResponse> {
+    async fn allocate_chunks(
+        &self,
+        request: Request<v1::AllocateChunksRequest>,
+    ) -> Answer<v1::AllocateChunksResponse> {
         let request = request.into_inner();
         let mut state = self.enter("allocate_chunks").await?;
         if let Some(code) = state.allocate_error {
             return Err(RpcError::from(code).into());
         }
-        let usable: Vec<u32> =
-            state.nodes.iter().map(|node| node.node_id).filter(|id| !request.avoid.contains(id)).collect();
+        let usable: Vec<u32> = state
+            .nodes
+            .iter()
+            .map(|node| node.node_id)
+            .filter(|id| !request.avoid.contains(id))
+            .collect();
         if usable.len() < 2 {
             return Err(RpcError::from(ErrorCode::NotEnoughNodes).into());
         }
         let mut placements = Vec::new();
         for _ in 0..request.count {
             state.turn += 1;
-            let mut nodes: Vec<u32> =
-                (0..usable.len().min(3)).map(|i| usable[(state.turn + i) % usable.len()]).collect();
+            let mut nodes: Vec<u32> = (0..usable.len().min(3))
+                .map(|i| usable[(state.turn + i) % usable.len()])
+                .collect();
             nodes.sort_by_key(|node| Some(*node) != state.preferred);
             placements.push(v1::Placement { nodes });
         }
         let nodes = state.nodes.clone();
-        Ok(Response::new(v1::AllocateChunksResponse { placements, nodes, valid_ms: 10_000, write_quorum: 0 }))
+        Ok(Response::new(v1::AllocateChunksResponse {
+            placements,
+            nodes,
+            valid_ms: 10_000,
+            write_quorum: 0,
+        }))
     }
 
     async fn get_chunk_locations(
@@ -594,8 +821,16 @@ impl MetadataService for Service {
         request: Request<v1::GetChunkLocationsRequest>,
     ) -> Answer<v1::GetChunkLocationsResponse> {
         let state = self.enter("get_chunk_locations").await?;
-        let chunks = request.into_inner().chunk_ids.iter().filter_map(|id| state.chunks.get(id).cloned()).collect();
-        Ok(Response::new(v1::GetChunkLocationsResponse { chunks, nodes: state.nodes.clone() }))
+        let chunks = request
+            .into_inner()
+            .chunk_ids
+            .iter()
+            .filter_map(|id| state.chunks.get(id).cloned())
+            .collect();
+        Ok(Response::new(v1::GetChunkLocationsResponse {
+            chunks,
+            nodes: state.nodes.clone(),
+        }))
     }
 
     async fn list_files(&self, _: Request<v1::ListFilesRequest>) -> Answer<v1::ListFilesResponse> {
@@ -606,24 +841,42 @@ impl MetadataService for Service {
         &self,
         request: Request<v1::ReportCorruptionRequest>,
     ) -> Answer<v1::ReportCorruptionResponse> {
-        self.enter("report_corruption").await?.reports.push(request.into_inner());
+        self.enter("report_corruption")
+            .await?
+            .reports
+            .push(request.into_inner());
         Ok(Response::new(v1::ReportCorruptionResponse {}))
     }
 
-    async fn register_node(&self, _: Request<v1::RegisterNodeRequest>) -> Answer<v1::RegisterNodeResponse> {
+    async fn register_node(
+        &self,
+        _: Request<v1::RegisterNodeRequest>,
+    ) -> Answer<v1::RegisterNodeResponse> {
         unsupported()
     }
-    async fn deregister_node(&self, _: Request<v1::DeregisterNodeRequest>) -> Answer<v1::DeregisterNodeResponse> {
+    async fn deregister_node(
+        &self,
+        _: Request<v1::DeregisterNodeRequest>,
+    ) -> Answer<v1::DeregisterNodeResponse> {
         unsupported()
     }
-    async fn node_starting(&self, _: Request<v1::NodeStartingRequest>) -> Answer<v1::NodeStartingResponse> {
+    async fn node_starting(
+        &self,
+        _: Request<v1::NodeStartingRequest>,
+    ) -> Answer<v1::NodeStartingResponse> {
         unsupported()
     }
     async fn heartbeat(&self, _: Request<v1::HeartbeatRequest>) -> Answer<v1::HeartbeatResponse> {
         unsupported()
     }
-    async fn commit_chunk(&self, request: Request<v1::CommitChunkRequest>) -> Answer<v1::CommitChunkResponse> {
-        self.enter("commit_chunk").await?.receipts.extend(request.into_inner().receipts);
+    async fn commit_chunk(
+        &self,
+        request: Request<v1::CommitChunkRequest>,
+    ) -> Answer<v1::CommitChunkResponse> {
+        self.enter("commit_chunk")
+            .await?
+            .receipts
+            .extend(request.into_inner().receipts);
         Ok(Response::new(v1::CommitChunkResponse {}))
     }
     async fn report_repair_result(
@@ -636,7 +889,10 @@ impl MetadataService for Service {
 
 #[tonic::async_trait]
 impl AdminService for Service {
-    async fn cluster_status(&self, _: Request<v1::ClusterStatusRequest>) -> Answer<v1::ClusterStatusResponse> {
+    async fn cluster_status(
+        &self,
+        _: Request<v1::ClusterStatusRequest>,
+    ) -> Answer<v1::ClusterStatusResponse> {
         let state = self.enter("cluster_status").await?;
         let nodes = state.nodes.iter().map(|node| v1::NodeStatus {
             node_id: node.node_id,
@@ -644,72 +900,126 @@ impl AdminService for Service {
             state: node.state,
             ..Default::default()
         });
-        Ok(Response::new(v1::ClusterStatusResponse { nodes: nodes.collect(), ..Default::default() }))
+        Ok(Response::new(v1::ClusterStatusResponse {
+            nodes: nodes.collect(),
+            ..Default::default()
+        }))
     }
-    async fn meta_status(&self, _: Request<v1::MetaStatusRequest>) -> Answer<v1::MetaStatusResponse> {
+    async fn meta_status(
+        &self,
+        _: Request<v1::MetaStatusRequest>,
+    ) -> Answer<v1::MetaStatusResponse> {
         let name = format!("meta-{}", self.number + 1);
-        Ok(Response::new(v1::MetaStatusResponse { name, ..Default::default() }))
+        Ok(Response::new(v1::MetaStatusResponse {
+            name,
+            ..Default::default()
+        }))
     }
-    async fn trigger_snapshot(&self, _: Request<v1::TriggerSnapshotRequest>) -> Answer<v1::TriggerSnapshotResponse> {
+    async fn trigger_snapshot(
+        &self,
+        _: Request<v1::TriggerSnapshotRequest>,
+    ) -> Answer<v1::TriggerSnapshotResponse> {
         unsupported()
     }
     async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> Answer<v1::ListTrashResponse> {
         unsupported()
     }
-    async fn empty_trash(&self, _: Request<v1::EmptyTrashRequest>) -> Answer<v1::EmptyTrashResponse> {
+    async fn empty_trash(
+        &self,
+        _: Request<v1::EmptyTrashRequest>,
+    ) -> Answer<v1::EmptyTrashResponse> {
         unsupported()
     }
-    async fn trash_retention(&self, _: Request<v1::TrashRetentionRequest>) -> Answer<v1::TrashRetentionResponse> {
+    async fn trash_retention(
+        &self,
+        _: Request<v1::TrashRetentionRequest>,
+    ) -> Answer<v1::TrashRetentionResponse> {
         unsupported()
     }
-    async fn repair_status(&self, _: Request<v1::RepairStatusRequest>) -> Answer<v1::RepairStatusResponse> {
+    async fn repair_status(
+        &self,
+        _: Request<v1::RepairStatusRequest>,
+    ) -> Answer<v1::RepairStatusResponse> {
         unsupported()
     }
-    async fn repair_queue(&self, _: Request<v1::RepairQueueRequest>) -> Answer<v1::RepairQueueResponse> {
+    async fn repair_queue(
+        &self,
+        _: Request<v1::RepairQueueRequest>,
+    ) -> Answer<v1::RepairQueueResponse> {
         unsupported()
     }
     async fn repair_now(&self, _: Request<v1::RepairNowRequest>) -> Answer<v1::RepairNowResponse> {
         unsupported()
     }
-    async fn set_repair_limits(&self, _: Request<v1::SetRepairLimitsRequest>) -> Answer<v1::SetRepairLimitsResponse> {
+    async fn set_repair_limits(
+        &self,
+        _: Request<v1::SetRepairLimitsRequest>,
+    ) -> Answer<v1::SetRepairLimitsResponse> {
         unsupported()
     }
-    async fn set_replication(&self, _: Request<v1::SetReplicationRequest>) -> Answer<v1::SetReplicationResponse> {
+    async fn set_replication(
+        &self,
+        _: Request<v1::SetReplicationRequest>,
+    ) -> Answer<v1::SetReplicationResponse> {
         unsupported()
     }
-    async fn scrub_status(&self, _: Request<v1::ScrubStatusRequest>) -> Answer<v1::ScrubStatusResponse> {
+    async fn scrub_status(
+        &self,
+        _: Request<v1::ScrubStatusRequest>,
+    ) -> Answer<v1::ScrubStatusResponse> {
         unsupported()
     }
-    async fn order_scrub(&self, _: Request<v1::OrderScrubRequest>) -> Answer<v1::OrderScrubResponse> {
+    async fn order_scrub(
+        &self,
+        _: Request<v1::OrderScrubRequest>,
+    ) -> Answer<v1::OrderScrubResponse> {
         unsupported()
     }
     async fn file_users(&self, _: Request<v1::FileUsersRequest>) -> Answer<v1::FileUsersResponse> {
         unsupported()
     }
-    async fn list_events(&self, _: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+    async fn list_events(
+        &self,
+        _: Request<v1::ListEventsRequest>,
+    ) -> Answer<v1::ListEventsResponse> {
         unsupported()
     }
-    async fn change_node(&self, _: Request<v1::ChangeNodeRequest>) -> Answer<v1::ChangeNodeResponse> {
+    async fn change_node(
+        &self,
+        _: Request<v1::ChangeNodeRequest>,
+    ) -> Answer<v1::ChangeNodeResponse> {
         unsupported()
     }
     async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
         unsupported()
     }
     type AddMetaNodeStream = tokio_stream::Empty<Result<v1::MetaChange, Status>>;
-    async fn add_meta_node(&self, _: Request<v1::AddMetaNodeRequest>) -> Answer<Self::AddMetaNodeStream> {
+    async fn add_meta_node(
+        &self,
+        _: Request<v1::AddMetaNodeRequest>,
+    ) -> Answer<Self::AddMetaNodeStream> {
         unsupported()
     }
-    async fn remove_meta_node(&self, _: Request<v1::RemoveMetaNodeRequest>) -> Answer<v1::RemoveMetaNodeResponse> {
+    async fn remove_meta_node(
+        &self,
+        _: Request<v1::RemoveMetaNodeRequest>,
+    ) -> Answer<v1::RemoveMetaNodeResponse> {
         unsupported()
     }
-    async fn transfer_leader(&self, _: Request<v1::TransferLeaderRequest>) -> Answer<v1::TransferLeaderResponse> {
+    async fn transfer_leader(
+        &self,
+        _: Request<v1::TransferLeaderRequest>,
+    ) -> Answer<v1::TransferLeaderResponse> {
         unsupported()
     }
     type BackupStream = tokio_stream::Empty<Result<v1::BackupPart, Status>>;
     async fn backup(&self, _: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
         unsupported()
     }
-    async fn finish_restore(&self, _: Request<v1::FinishRestoreRequest>) -> Answer<v1::FinishRestoreResponse> {
+    async fn finish_restore(
+        &self,
+        _: Request<v1::FinishRestoreRequest>,
+    ) -> Answer<v1::FinishRestoreResponse> {
         unsupported()
     }
 }

@@ -61,14 +61,23 @@ fn step() -> impl Strategy<Value = Step> {
 async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let created = dfs.create(InodeId::ROOT, b"f", NewFile::default()).await.expect("created");
+    let created = dfs
+        .create(InodeId::ROOT, b"f", NewFile::default())
+        .await
+        .expect("created");
     let mut writer = dfs.open_new_writer(&created).await.expect("opens");
     let mut model: Vec<u8> = Vec::new();
     let lent = pattern(4 * CHUNK as usize + 777, 4711);
-    let lender = dfs.create(InodeId::ROOT, b"lender", NewFile::default()).await.expect("created");
+    let lender = dfs
+        .create(InodeId::ROOT, b"lender", NewFile::default())
+        .await
+        .expect("created");
     let lending = dfs.open_new_writer(&lender).await.expect("opens");
     lending.write_at(0, &lent).await.expect("written");
-    lending.publish_and_finish(SetAttr::default()).await.expect("published");
+    lending
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published");
     let lender = dfs.open_reader(lender.attr.ino).await.expect("opens");
     for (number, step) in steps.into_iter().enumerate() {
         match step {
@@ -81,7 +90,10 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             }
             Step::Append { len } => {
                 let data = pattern(len, number as u64);
-                writer.write_at(model.len() as u64, &data).await.expect("written");
+                writer
+                    .write_at(model.len() as u64, &data)
+                    .await
+                    .expect("written");
                 model.extend_from_slice(&data);
             }
             Step::Truncate { size } => {
@@ -92,15 +104,32 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 let got = writer.read_at(at, len).await.expect("reads").concat();
                 let start = usize::try_from(at).expect("small").min(model.len());
                 let end = (start + len).min(model.len());
-                prop_assert!(got == model[start..end], "read {len} at {at} in step {number}");
+                prop_assert!(
+                    got == model[start..end],
+                    "read {len} at {at} in step {number}"
+                );
             }
             Step::Share { from, at, len } => {
-                let shared = writer.share_from(&lender, from, at, len).await.expect("shared");
-                let (from, at) = (usize::try_from(from).expect("small"), usize::try_from(at).expect("small"));
+                let shared = writer
+                    .share_from(&lender, from, at, len)
+                    .await
+                    .expect("shared");
+                let from = usize::try_from(from).expect("small");
+                let at = usize::try_from(at).expect("small");
                 let shared = usize::try_from(shared).expect("small");
-                let wanted = usize::try_from(len).expect("small").min(lent.len().saturating_sub(from));
-                let is_whole = wanted == lent.len().saturating_sub(from) && at + wanted >= model.len();
-                prop_assert_eq!(shared, if is_whole { wanted } else { wanted - wanted % CHUNK as usize });
+                let wanted = usize::try_from(len)
+                    .expect("small")
+                    .min(lent.len().saturating_sub(from));
+                let is_whole =
+                    wanted == lent.len().saturating_sub(from) && at + wanted >= model.len();
+                prop_assert_eq!(
+                    shared,
+                    if is_whole {
+                        wanted
+                    } else {
+                        wanted - wanted % CHUNK as usize
+                    }
+                );
                 if shared > 0 {
                     model.resize(model.len().max(at + shared), 0);
                     model[at..at + shared].copy_from_slice(&lent[from..from + shared]);
@@ -118,11 +147,17 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                     _ => writer.publish_and_finish(SetAttr::default()).await,
                 };
                 prop_assert_eq!(attr.expect("published").size, model.len() as u64);
-                prop_assert!(content(&dfs, writer.ino()).await == model, "published in step {number}");
+                prop_assert!(
+                    content(&dfs, writer.ino()).await == model,
+                    "published in step {number}"
+                );
             }
             Step::Reopen => {
                 writer.publish(SetAttr::default()).await.expect("published");
-                writer = dfs.open_writer(created.attr.ino, false).await.expect("opens");
+                writer = dfs
+                    .open_writer(created.attr.ino, false)
+                    .await
+                    .expect("opens");
             }
         }
         prop_assert_eq!(writer.size(), model.len() as u64);

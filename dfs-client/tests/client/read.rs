@@ -11,14 +11,25 @@ use crate::{CHUNK, Cluster, LIMIT, PATIENT, eventually, pattern};
 const BIG: u32 = 1 << 20;
 
 async fn file(dfs: &Dfs, data: &[u8]) -> InodeId {
-    let created = dfs.create(InodeId::ROOT, b"f", NewFile::default()).await.expect("created");
+    let created = dfs
+        .create(InodeId::ROOT, b"f", NewFile::default())
+        .await
+        .expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, data).await.expect("written");
-    writer.publish_and_finish(SetAttr::default()).await.expect("published").ino
+    writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published")
+        .ino
 }
 
 fn gets(cluster: &Cluster) -> usize {
-    cluster.storage.iter().map(|node| node.disk.gets.lock().len()).sum()
+    cluster
+        .storage
+        .iter()
+        .map(|node| node.disk.gets.lock().len())
+        .sum()
 }
 
 #[tokio::test]
@@ -31,16 +42,33 @@ async fn sequential_and_random_reads_give_the_bytes() {
         let reader = dfs.open_reader(ino).await.expect("opens");
         let mut at = 0;
         while at < data.len() {
-            let got = reader.read_at(at as u64, step).await.expect("reads").concat();
-            assert!(got == data[at..(at + step).min(data.len())], "{step} bytes at {at}");
+            let got = reader
+                .read_at(at as u64, step)
+                .await
+                .expect("reads")
+                .concat();
+            assert!(
+                got == data[at..(at + step).min(data.len())],
+                "{step} bytes at {at}"
+            );
             at += step;
         }
-        assert!(reader.read_at(data.len() as u64, 10).await.expect("end").is_empty());
+        assert!(
+            reader
+                .read_at(data.len() as u64, 10)
+                .await
+                .expect("end")
+                .is_empty()
+        );
     }
     let reader = dfs.open_reader(ino).await.expect("opens");
     let mut at = 7_654_321;
     for _ in 0..200 {
-        let got = reader.read_at(at as u64, 70_000).await.expect("reads").concat();
+        let got = reader
+            .read_at(at as u64, 70_000)
+            .await
+            .expect("reads")
+            .concat();
         assert!(got == data[at..(at + 70_000).min(data.len())], "at {at}");
         at = (at * 31 + 1_000_003) % data.len();
     }
@@ -53,19 +81,28 @@ async fn reads_out_of_order_from_two_threads_are_served_from_the_window() {
     let data = pattern(16 * BIG as usize, 6);
     let ino = file(&dfs, &data).await;
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let (reader, data) = (&reader, &data);
+    let reader = &reader;
+    let data = &data;
     let step = 128 << 10;
     let count = data.len() / step;
     for pair in 0..count / 2 {
         let read = |n: usize| async move {
-            let got = reader.read_at((n * step) as u64, step).await.expect("reads").concat();
+            let got = reader
+                .read_at((n * step) as u64, step)
+                .await
+                .expect("reads")
+                .concat();
             assert!(got == data[n * step..(n + 1) * step], "block {n}");
         };
         // The second of the pair comes first.
         tokio::join!(read(2 * pair + 1), read(2 * pair));
     }
     // On a busy machine some are asked of a second node: 16 that are saved up, and one for ten fetches.
-    assert!(gets(&cluster) <= 16 + 8 + 18, "{} fetches for 16 chunks", gets(&cluster));
+    assert!(
+        gets(&cluster) <= 16 + 8 + 18,
+        "{} fetches for 16 chunks",
+        gets(&cluster)
+    );
 }
 
 #[tokio::test]
@@ -73,20 +110,29 @@ async fn programs_that_read_different_parts_do_not_disturb_each_other() {
     const STREAMS: usize = 3;
     const CHUNKS: usize = 48;
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
-    let options = Options { read_ahead_max_bytes: 4 << 20, ..cluster.options() };
+    let options = Options {
+        read_ahead_max_bytes: 4 << 20,
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let data = pattern(CHUNKS * BIG as usize, 6);
     let ino = file(&dfs, &data).await;
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let (step, part) = (128 << 10, data.len() / STREAMS);
+    let step = 128 << 10;
+    let part = data.len() / STREAMS;
     for at in (0..part).step_by(step) {
         for from in (0..STREAMS).map(|stream| stream * part + at) {
-            let got = reader.read_at(from as u64, step).await.expect("reads").concat();
+            let got = reader
+                .read_at(from as u64, step)
+                .await
+                .expect("reads")
+                .concat();
             assert!(got == data[from..from + step], "{step} bytes at {from}");
         }
     }
     // Each stream fetches its first bytes apart; a busy machine asks a second node for some: 16 that are saved up, and one for ten.
-    let (fetches, expected) = (gets(&cluster), CHUNKS + 4 * STREAMS + 16 + CHUNKS / 10);
+    let fetches = gets(&cluster);
+    let expected = CHUNKS + 4 * STREAMS + 16 + CHUNKS / 10;
     assert!(fetches <= expected, "{fetches} fetches for {CHUNKS} chunks");
 }
 
@@ -100,8 +146,13 @@ async fn the_first_read_of_a_large_file_fetches_little() {
     reader.read_at(0, 4096).await.expect("reads");
     tokio::time::sleep(Duration::from_millis(50)).await;
     // A busy machine may ask a second node for the same bytes.
-    let asked = cluster.storage.iter().flat_map(|node| node.disk.gets.lock().clone());
-    let ranges: HashSet<_> = asked.map(|get| (get.chunk_id, get.offset, get.length)).collect();
+    let asked = cluster
+        .storage
+        .iter()
+        .flat_map(|node| node.disk.gets.lock().clone());
+    let ranges: HashSet<_> = asked
+        .map(|get| (get.chunk_id, get.offset, get.length))
+        .collect();
     assert_eq!(ranges.len(), 1, "{ranges:?}");
     assert!(dfs.memory_usage().0 <= 256 << 10);
 }
@@ -109,7 +160,12 @@ async fn the_first_read_of_a_large_file_fetches_little() {
 #[tokio::test]
 async fn dead_replicas_are_passed_over_and_nothing_left_is_an_error_not_zeros() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options { deadline: PATIENT, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        deadline: PATIENT,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let data = pattern(8 * CHUNK as usize, 7);
     let ino = file(&dfs, &data).await;
     for dead in 0..2 {
@@ -120,7 +176,10 @@ async fn dead_replicas_are_passed_over_and_nothing_left_is_an_error_not_zeros() 
     cluster.storage[2].kill();
     let dfs = cluster.connect().await;
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let error = timeout(LIMIT, reader.read_at(0, data.len())).await.expect("ends").expect_err("nobody is left");
+    let error = timeout(LIMIT, reader.read_at(0, data.len()))
+        .await
+        .expect("ends")
+        .expect_err("nobody is left");
     assert_eq!(error.errno(), 5);
     assert!(!error.tried.is_empty(), "{error}");
 }
@@ -128,20 +187,43 @@ async fn dead_replicas_are_passed_over_and_nothing_left_is_an_error_not_zeros() 
 #[tokio::test]
 async fn corrupt_copies_are_reported_and_another_one_is_read() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options { deadline: PATIENT, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        deadline: PATIENT,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let data = pattern(9 * CHUNK as usize + 5, 8);
     let ino = file(&dfs, &data).await;
-    cluster.storage[0].disk.corrupt.store(true, Ordering::SeqCst);
-    cluster.storage[1].disk.corrupt.store(true, Ordering::SeqCst);
+    cluster.storage[0]
+        .disk
+        .corrupt
+        .store(true, Ordering::SeqCst);
+    cluster.storage[1]
+        .disk
+        .corrupt
+        .store(true, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
     assert!(reader.read_at(0, data.len()).await.expect("reads").concat() == data);
-    eventually("bad copies are reported", || !cluster.meta.state.lock().reports.is_empty()).await;
+    eventually("bad copies are reported", || {
+        !cluster.meta.state.lock().reports.is_empty()
+    })
+    .await;
     let reports = cluster.meta.state.lock().reports.clone();
-    assert!(reports.iter().all(|report| report.node_id < 3 && !report.missing));
+    assert!(
+        reports
+            .iter()
+            .all(|report| report.node_id < 3 && !report.missing)
+    );
     // All bad: an error without waiting for the deadline.
-    cluster.storage[2].disk.corrupt.store(true, Ordering::SeqCst);
+    cluster.storage[2]
+        .disk
+        .corrupt
+        .store(true, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let read = timeout(LIMIT, reader.read_at(0, 10)).await.expect("ends before the deadline");
+    let read = timeout(LIMIT, reader.read_at(0, 10))
+        .await
+        .expect("ends before the deadline");
     assert_eq!(read.expect_err("bad").code, ErrorCode::Io);
 }
 
@@ -156,7 +238,11 @@ async fn random_blocks_of_a_large_chunk_are_verified() {
     }
     let reader = dfs.open_reader(ino).await.expect("opens");
     for at in [3_000_000usize, 100, 2_222_222, 1_048_570] {
-        let got = reader.read_at(at as u64, 5000).await.expect("reads").concat();
+        let got = reader
+            .read_at(at as u64, 5000)
+            .await
+            .expect("reads")
+            .concat();
         assert!(got == data[at..at + 5000], "at {at}");
     }
 }
@@ -173,23 +259,46 @@ async fn a_missing_copy_is_reported_as_missing() {
     assert_eq!(reader.read_at(1, 3).await.expect("reads").concat(), b"ell");
     cluster.storage[2].disk.chunks.lock().clear();
     let reader = dfs.open_reader(ino).await.expect("opens");
-    assert_eq!(reader.read_at(0, 5).await.expect_err("gone").code, ErrorCode::Io);
-    eventually("missing copies are reported", || !cluster.meta.state.lock().reports.is_empty()).await;
-    assert!(cluster.meta.state.lock().reports.iter().all(|report| report.missing));
+    assert_eq!(
+        reader.read_at(0, 5).await.expect_err("gone").code,
+        ErrorCode::Io
+    );
+    eventually("missing copies are reported", || {
+        !cluster.meta.state.lock().reports.is_empty()
+    })
+    .await;
+    assert!(
+        cluster
+            .meta
+            .state
+            .lock()
+            .reports
+            .iter()
+            .all(|report| report.missing)
+    );
 }
 
 #[tokio::test]
 async fn a_silent_replica_is_overtaken() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: PATIENT, rpc_timeout: PATIENT, ..cluster.options() };
+    let options = Options {
+        deadline: PATIENT,
+        rpc_timeout: PATIENT,
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let data = pattern(30 * CHUNK as usize, 9);
     let ino = file(&dfs, &data).await;
-    cluster.storage[0].disk.delay_ms.store(PATIENT.as_millis() as u64, Ordering::SeqCst);
+    cluster.storage[0]
+        .disk
+        .delay_ms
+        .store(PATIENT.as_millis() as u64, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
     for n in 0..30 {
         let at = n * CHUNK as usize;
-        let read = timeout(LIMIT, reader.read_at(at as u64, CHUNK as usize)).await.expect("from another one");
+        let read = timeout(LIMIT, reader.read_at(at as u64, CHUNK as usize))
+            .await
+            .expect("from another one");
         let got = read.expect("reads").concat();
         assert!(got == data[at..at + CHUNK as usize]);
     }
@@ -204,24 +313,49 @@ async fn moved_chunks_are_found_again() {
     let another = dfs.open_reader(ino).await.expect("opens");
     let chunk = cluster.meta.replicated(ino.0).remove(0);
     let holders = chunk.replicas.clone();
-    let free = cluster.storage.iter().find(|node| !holders.contains(&node.id)).expect("one of four is free");
-    for node in cluster.storage.iter().filter(|node| holders.contains(&node.id)) {
+    let free = cluster
+        .storage
+        .iter()
+        .find(|node| !holders.contains(&node.id))
+        .expect("one of four is free");
+    for node in cluster
+        .storage
+        .iter()
+        .filter(|node| holders.contains(&node.id))
+    {
         let bytes = node.disk.chunks.lock().remove(&chunk.chunk_id);
         if let Some(bytes) = bytes {
-            free.disk.chunks.lock().insert(chunk.chunk_id.clone(), bytes);
+            free.disk
+                .chunks
+                .lock()
+                .insert(chunk.chunk_id.clone(), bytes);
         }
     }
     if let Some(known) = cluster.meta.state.lock().chunks.get_mut(&chunk.chunk_id) {
         known.replicas = vec![free.id];
     }
-    assert_eq!(reader.read_at(0, 5).await.expect("reads").concat(), b"moved");
+    assert_eq!(
+        reader.read_at(0, 5).await.expect("reads").concat(),
+        b"moved"
+    );
     // Readers with the same old layout need not search again.
-    let asked = || holders.iter().map(|id| cluster.storage[*id as usize - 1].disk.gets.lock().len()).sum::<usize>();
+    let asked = || {
+        holders
+            .iter()
+            .map(|id| cluster.storage[*id as usize - 1].disk.gets.lock().len())
+            .sum::<usize>()
+    };
     assert_eq!(asked(), 3);
-    assert_eq!(another.read_at(0, 5).await.expect("reads").concat(), b"moved");
+    assert_eq!(
+        another.read_at(0, 5).await.expect("reads").concat(),
+        b"moved"
+    );
     assert_eq!((asked(), gets(&cluster)), (3, 5));
     // The copies that are gone from the old nodes are looked up, and not reported.
-    eventually("all are looked up", || cluster.meta.calls("get_chunk_locations") >= 4).await;
+    eventually("all are looked up", || {
+        cluster.meta.calls("get_chunk_locations") >= 4
+    })
+    .await;
     dfs.close().await;
     assert_eq!(cluster.meta.state.lock().reports, []);
 }
@@ -233,7 +367,12 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     let cluster = Cluster::with_chunk_size(1, 3, LARGE).await;
     let memory = 8 << 20;
     // They ask for a lot at once, which takes a slow machine its time.
-    let options = Options { memory_bytes: memory, deadline: PATIENT, rpc_timeout: PATIENT, ..cluster.options() };
+    let options = Options {
+        memory_bytes: memory,
+        deadline: PATIENT,
+        rpc_timeout: PATIENT,
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let data = pattern(3 * LARGE as usize, 11);
     let ino = file(&dfs, &data).await;
@@ -243,29 +382,44 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     }
     // All of them are in the middle of the file at any time.
     for (n, piece) in data.chunks(256 << 10).enumerate() {
-        let reads = readers.iter().map(|reader| reader.read_at((n * (256 << 10)) as u64, 256 << 10));
+        let reads = readers
+            .iter()
+            .map(|reader| reader.read_at((n * (256 << 10)) as u64, 256 << 10));
         for got in futures::future::join_all(reads).await {
             assert!(got.expect("reads").concat() == piece, "block {n}");
         }
     }
     let (_, peak) = dfs.memory_usage();
-    assert!(peak <= 2 * memory + u64::from(LARGE) + READERS * (1 << 20), "{peak}");
+    assert!(
+        peak <= 2 * memory + u64::from(LARGE) + READERS * (1 << 20),
+        "{peak}"
+    );
 }
 
 #[tokio::test]
 async fn read_ahead_stays_within_the_budget() {
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
     let memory = 16 << 20;
-    let dfs = Dfs::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let data = pattern(24 * BIG as usize, 10);
     let ino = file(&dfs, &data).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..6 {
-        let (dfs, data) = (dfs.clone(), data.clone());
+        let dfs = dfs.clone();
+        let data = data.clone();
         tasks.spawn(async move {
             let reader = dfs.open_reader(ino).await.expect("opens");
             for (n, piece) in data.chunks(128 << 10).enumerate() {
-                let got = reader.read_at((n * (128 << 10)) as u64, 128 << 10).await.expect("reads").concat();
+                let got = reader
+                    .read_at((n * (128 << 10)) as u64, 128 << 10)
+                    .await
+                    .expect("reads")
+                    .concat();
                 assert!(got == piece, "block {n}");
             }
         });

@@ -68,9 +68,13 @@ impl Storage {
         let host = listener.local_addr().expect("bound").to_string();
         let disk = Arc::new(Disk::default());
         registry.lock().insert(id, disk.clone());
-        let service = Service { id, registry, disk: disk.clone() };
-        let server =
-            transport::server().add_service(StorageServiceServer::new(service).max_decoding_message_size(usize::MAX));
+        let service = Service {
+            id,
+            registry,
+            disk: disk.clone(),
+        };
+        let server = transport::server()
+            .add_service(StorageServiceServer::new(service).max_decoding_message_size(usize::MAX));
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move {
@@ -79,7 +83,12 @@ impl Storage {
                 () = stopped.cancelled() => {}
             }
         });
-        Self { id, disk, host, stop }
+        Self {
+            id,
+            disk,
+            host,
+            stop,
+        }
     }
 
     pub(crate) fn address(&self) -> v1::NodeAddress {
@@ -102,7 +111,10 @@ impl Service {
         if self.disk.down.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(Duration::from_millis(self.disk.delay_ms.load(Ordering::SeqCst))).await;
+        tokio::time::sleep(Duration::from_millis(
+            self.disk.delay_ms.load(Ordering::SeqCst),
+        ))
+        .await;
     }
 }
 
@@ -119,12 +131,19 @@ impl StorageService for Service {
         self.enter().await;
         self.disk.puts.fetch_add(1, Ordering::SeqCst);
         let left = |left: u32| left.checked_sub(1);
-        if self.disk.fail_puts.fetch_update(Ordering::SeqCst, Ordering::SeqCst, left).is_ok() {
-            let code = ErrorCode::from_wire(self.disk.put_code.load(Ordering::SeqCst)).unwrap_or(ErrorCode::Io);
+        if self
+            .disk
+            .fail_puts
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, left)
+            .is_ok()
+        {
+            let code = ErrorCode::from_wire(self.disk.put_code.load(Ordering::SeqCst))
+                .unwrap_or(ErrorCode::Io);
             return fail(code);
         }
         let mut stream = request.into_inner();
-        let (mut header, mut data) = (None, Vec::new());
+        let mut header = None;
+        let mut data = Vec::new();
         while let Some(message) = stream.message().await? {
             header = header.or(message.header);
             data.extend_from_slice(&message.data);
@@ -133,7 +152,10 @@ impl StorageService for Service {
         assert_eq!(header.length as usize, data.len());
         assert_eq!(header.sha256, checksum::sha256(&data)[..]);
         assert_eq!(header.block_crc32c, checksum::block_crcs(&data));
-        assert_eq!((header.node_id, header.cluster_id.as_ref()), (self.id, &[7u8; 16][..]));
+        assert_eq!(
+            (header.node_id, header.cluster_id.as_ref()),
+            (self.id, &[7u8; 16][..])
+        );
         let data = Bytes::from(data);
         let mut response = v1::PutChunkResponse::default();
         for id in std::iter::once(self.id).chain(header.forward.iter().map(|to| to.node_id)) {
@@ -141,10 +163,17 @@ impl StorageService for Service {
             let out_of_reach = id != self.id && self.disk.is_cut_off.load(Ordering::SeqCst);
             if out_of_reach || disk.down.load(Ordering::SeqCst) {
                 let code = ErrorCode::Unavailable as u32;
-                response.failed.push(v1::ReplicaFailure { node_id: id, code, message: "down".into() });
+                response.failed.push(v1::ReplicaFailure {
+                    node_id: id,
+                    code,
+                    message: "down".into(),
+                });
                 continue;
             }
-            let before = disk.chunks.lock().insert(header.chunk_id.clone(), data.clone());
+            let before = disk
+                .chunks
+                .lock()
+                .insert(header.chunk_id.clone(), data.clone());
             assert!(before.is_none(), "a chunk id is used once");
             response.stored.push(id);
         }
@@ -153,7 +182,10 @@ impl StorageService for Service {
 
     type GetChunkStream = Pin<Box<dyn Stream<Item = Result<v1::GetChunkResponse, Status>> + Send>>;
 
-    async fn get_chunk(&self, request: Request<v1::GetChunkRequest>) -> Result<Response<Self::GetChunkStream>, Status> {
+    async fn get_chunk(
+        &self,
+        request: Request<v1::GetChunkRequest>,
+    ) -> Result<Response<Self::GetChunkStream>, Status> {
         self.enter().await;
         let request = request.into_inner();
         self.disk.gets.lock().push(request.clone());
@@ -168,7 +200,13 @@ impl StorageService for Service {
         let end = end.next_multiple_of(checksum::BLOCK_BYTES).min(data.len());
         let wanted = data.slice(start..end);
         let hash = || id_bytes(&checksum::sha256(&data));
-        let sha256 = self.disk.hashes.lock().entry(request.chunk_id).or_insert_with(hash).clone();
+        let sha256 = self
+            .disk
+            .hashes
+            .lock()
+            .entry(request.chunk_id)
+            .or_insert_with(hash)
+            .clone();
         let header = v1::GetChunkHeader {
             chunk_length: u32::try_from(data.len()).expect("small"),
             offset: u32::try_from(start).expect("small"),
@@ -182,9 +220,17 @@ impl StorageService for Service {
         {
             *byte ^= 1;
         }
-        let pieces = sent.chunks(10_000).map(Bytes::copy_from_slice).collect::<Vec<_>>();
-        let first = v1::GetChunkResponse { header: Some(header), data: Bytes::new() };
-        let rest = pieces.into_iter().map(|data| v1::GetChunkResponse { header: None, data });
+        let pieces = sent
+            .chunks(10_000)
+            .map(Bytes::copy_from_slice)
+            .collect::<Vec<_>>();
+        let first = v1::GetChunkResponse {
+            header: Some(header),
+            data: Bytes::new(),
+        };
+        let rest = pieces
+            .into_iter()
+            .map(|data| v1::GetChunkResponse { header: None, data });
         let messages: Vec<_> = std::iter::once(first).chain(rest).map(Ok).collect();
         Ok(Response::new(tokio_stream::iter(messages).boxed_stream()))
     }
@@ -209,12 +255,26 @@ impl StorageService for Service {
     ) -> Result<Response<v1::StatChunksResponse>, Status> {
         self.enter().await;
         let chunks = self.disk.chunks.lock();
-        let present = request.into_inner().chunk_ids.iter().map(|id| chunks.contains_key(id)).collect();
-        Ok(Response::new(v1::StatChunksResponse { present, ..Default::default() }))
+        let present = request
+            .into_inner()
+            .chunk_ids
+            .iter()
+            .map(|id| chunks.contains_key(id))
+            .collect();
+        Ok(Response::new(v1::StatChunksResponse {
+            present,
+            ..Default::default()
+        }))
     }
 
-    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        Ok(Response::new(v1::NodeStatusResponse { node_id: self.id, ..Default::default() }))
+    async fn node_status(
+        &self,
+        _: Request<v1::NodeStatusRequest>,
+    ) -> Result<Response<v1::NodeStatusResponse>, Status> {
+        Ok(Response::new(v1::NodeStatusResponse {
+            node_id: self.id,
+            ..Default::default()
+        }))
     }
 }
 

@@ -16,7 +16,11 @@ use parking_lot::Mutex;
 use crate::{CHUNK, Cluster, PATIENT, eventually, pattern, write::content};
 
 fn puts(cluster: &Cluster) -> u32 {
-    cluster.storage.iter().map(|node| node.disk.puts.load(Ordering::SeqCst)).sum()
+    cluster
+        .storage
+        .iter()
+        .map(|node| node.disk.puts.load(Ordering::SeqCst))
+        .sum()
 }
 
 #[tokio::test]
@@ -25,25 +29,44 @@ async fn up_and_down_again() {
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
     for len in [0usize, 1, CHUNK as usize, 10 * CHUNK as usize + 3] {
-        let (source, out) = (dir.path().join("in"), dir.path().join("out"));
+        let source = dir.path().join("in");
+        let out = dir.path().join("out");
         let data = pattern(len, 3);
         fs::write(&source, &data).expect("write");
         let last = AtomicU64::new(u64::MAX);
         let progress = |done, _| last.store(done, Ordering::SeqCst);
-        let attr = transfer::upload(&dfs, &source, b"/a/b c/f", &dir.path().join("m"), false, progress)
-            .await
-            .expect("uploads")
-            .attr;
-        assert_eq!((attr.size, last.load(Ordering::SeqCst)), (len as u64, len as u64));
+        let attr = transfer::upload(
+            &dfs,
+            &source,
+            b"/a/b c/f",
+            &dir.path().join("m"),
+            false,
+            progress,
+        )
+        .await
+        .expect("uploads")
+        .attr;
+        assert_eq!(
+            (attr.size, last.load(Ordering::SeqCst)),
+            (len as u64, len as u64)
+        );
         let steps = Mutex::new(vec![]);
-        transfer::download(&dfs, b"a/b c/f", &out, |done, total| steps.lock().push((done, total)))
-            .await
-            .expect("downloads");
+        transfer::download(&dfs, b"a/b c/f", &out, |done, total| {
+            steps.lock().push((done, total))
+        })
+        .await
+        .expect("downloads");
         assert!(fs::read(&out).expect("read") == data);
         assert_eq!(steps.lock().last(), Some(&(len as u64, len as u64)));
     }
-    assert_eq!(fs::read_dir(dir.path().join("m")).expect("list").count(), 0, "no manifest is left");
-    let error = transfer::download(&dfs, b"a", &dir.path().join("x"), |_, _| {}).await.expect_err("a directory");
+    assert_eq!(
+        fs::read_dir(dir.path().join("m")).expect("list").count(),
+        0,
+        "no manifest is left"
+    );
+    let error = transfer::download(&dfs, b"a", &dir.path().join("x"), |_, _| {})
+        .await
+        .expect_err("a directory");
     assert_eq!(error.code, ErrorCode::IsDirectory);
     assert_eq!(cluster.meta.pending(), 0);
 }
@@ -52,7 +75,8 @@ async fn up_and_down_again() {
 async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
     let cluster = Cluster::start(1, 3).await;
     let dir = tempfile::tempdir().expect("tmp");
-    let (source, manifests) = (dir.path().join("in"), dir.path().join("m"));
+    let source = dir.path().join("in");
+    let manifests = dir.path().join("m");
     let count = 12;
     let data = pattern(count * CHUNK as usize, 4);
     fs::write(&source, &data).expect("write");
@@ -74,16 +98,26 @@ async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
     let before = puts(&cluster);
     let dfs = cluster.connect().await;
     // One stored chunk is lost meanwhile on too many nodes.
-    let manifest =
-        fs::read_to_string(fs::read_dir(&manifests).expect("list").next().expect("one").expect("entry").path())
-            .expect("read");
+    let manifest = fs::read_to_string(
+        fs::read_dir(&manifests)
+            .expect("list")
+            .next()
+            .expect("one")
+            .expect("entry")
+            .path(),
+    )
+    .expect("read");
     let lines = manifest.lines().count() - 1;
     assert!(lines >= 5, "{lines}");
     let lose = |line: usize| {
         let line = manifest.lines().nth(line).expect("a chunk");
         let lost = &line.split("chunk_id\":\"").nth(1).expect("its id")[..64];
         for node in &cluster.storage[..2] {
-            let id = |id: &[u8]| dfs_common::ChunkId::from_slice(id).expect("an id").to_string();
+            let id = |id: &[u8]| {
+                dfs_common::ChunkId::from_slice(id)
+                    .expect("an id")
+                    .to_string()
+            };
             node.disk.chunks.lock().retain(|chunk, _| id(chunk) != lost);
         }
     };
@@ -95,23 +129,40 @@ async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
             collected.call_once(|| lose(2));
         }
     };
-    let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, progress).await.expect("uploads");
+    let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, progress)
+        .await
+        .expect("uploads");
     let sent = (puts(&cluster) - before) as usize;
     assert_eq!(sent, count - lines + 2);
-    assert_eq!((uploaded.sent_chunks, uploaded.reused_chunks), (sent as u64, lines as u64 - 2));
-    assert!(uploaded.remarks[0].starts_with("1 of "), "{:?}", uploaded.remarks);
+    assert_eq!(
+        (uploaded.sent_chunks, uploaded.reused_chunks),
+        (sent as u64, lines as u64 - 2)
+    );
+    assert!(
+        uploaded.remarks[0].starts_with("1 of "),
+        "{:?}",
+        uploaded.remarks
+    );
     // Metadata was told whose they are now, before the rest was sent.
     let receipts = cluster.meta.state.lock().receipts.clone();
     // The first upload may still be running, so they stay its own too.
-    let first = manifest.lines().nth(1).and_then(|line| line.split("file_id\":\"").nth(1)).expect("its version");
+    let first = manifest
+        .lines()
+        .nth(1)
+        .and_then(|line| line.split("file_id\":\"").nth(1))
+        .expect("its version");
     let first: dfs_common::FileId = first[..32].parse().expect("an id");
-    let (earlier, own): (Vec<_>, Vec<_>) = receipts.iter().partition(|receipt| receipt.file_id == first.0[..]);
+    let (earlier, own): (Vec<_>, Vec<_>) = receipts
+        .iter()
+        .partition(|receipt| receipt.file_id == first.0[..]);
     assert_eq!((earlier.len(), own.len()), (lines - 1, lines - 1));
     assert!(receipts.iter().all(|receipt| receipt.replicas.len() == 3));
     assert!(own.iter().all(|receipt| receipt.file_id == own[0].file_id));
     let attr = uploaded.attr;
     let out = dir.path().join("out");
-    transfer::download(&dfs, b"f", &out, |_, _| {}).await.expect("downloads");
+    transfer::download(&dfs, b"f", &out, |_, _| {})
+        .await
+        .expect("downloads");
     assert!(fs::read(&out).expect("read") == data);
     assert_eq!((attr.size, cluster.meta.pending()), (data.len() as u64, 0));
 }
@@ -119,18 +170,34 @@ async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
 #[tokio::test]
 async fn a_failed_download_leaves_nothing() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options { deadline: Duration::from_secs(1), ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        deadline: Duration::from_secs(1),
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
     fs::write(&source, pattern(3 * CHUNK as usize, 1)).expect("write");
-    transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {}).await.expect("uploads");
-    cluster.storage.iter().for_each(|node| node.disk.corrupt.store(true, Ordering::SeqCst));
+    transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {})
+        .await
+        .expect("uploads");
+    cluster
+        .storage
+        .iter()
+        .for_each(|node| node.disk.corrupt.store(true, Ordering::SeqCst));
     let out = dir.path().join("out");
     fs::write(&out, "old").expect("write");
-    let error = transfer::download(&dfs, b"f", &out, |_, _| {}).await.expect_err("all copies are bad");
+    let error = transfer::download(&dfs, b"f", &out, |_, _| {})
+        .await
+        .expect_err("all copies are bad");
     assert_eq!(error.code, ErrorCode::Io);
     assert_eq!(fs::read(&out).expect("read"), b"old");
-    assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 2, "source and old file");
+    assert_eq!(
+        fs::read_dir(dir.path()).expect("list").count(),
+        2,
+        "source and old file"
+    );
 }
 
 #[tokio::test]
@@ -138,18 +205,34 @@ async fn a_download_gives_nobody_more_access() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
-    let (source, out) = (dir.path().join("in"), dir.path().join("out"));
-    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("set");
+    let source = dir.path().join("in");
+    let out = dir.path().join("out");
+    let set_mode =
+        |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("set");
     fs::write(&source, "private").expect("write");
     set_mode(&source, 0o4700);
-    transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {}).await.expect("uploads");
-    transfer::download(&dfs, b"f", &out, |_, _| {}).await.expect("downloads");
-    assert_eq!(fs::metadata(&out).expect("there").mode() & 0o7777, 0o700, "a new file");
+    transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {})
+        .await
+        .expect("uploads");
+    transfer::download(&dfs, b"f", &out, |_, _| {})
+        .await
+        .expect("downloads");
+    assert_eq!(
+        fs::metadata(&out).expect("there").mode() & 0o7777,
+        0o700,
+        "a new file"
+    );
     for mode in [0o600, 0o666] {
         set_mode(&out, mode);
         // Only root can do this. Others check the permissions alone.
-        let owner = if chown(&out, Some(4711), Some(4712)).is_ok() { Some((4711, 4712)) } else { None };
-        transfer::download(&dfs, b"f", &out, |_, _| {}).await.expect("downloads");
+        let owner = if chown(&out, Some(4711), Some(4712)).is_ok() {
+            Some((4711, 4712))
+        } else {
+            None
+        };
+        transfer::download(&dfs, b"f", &out, |_, _| {})
+            .await
+            .expect("downloads");
         let meta = fs::metadata(&out).expect("there");
         assert_eq!(meta.mode() & 0o7777, mode, "an existing file");
         assert!(owner.is_none_or(|owner| owner == (meta.uid(), meta.gid())));
@@ -161,18 +244,27 @@ async fn holes_are_neither_sent_nor_written() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
-    let (source, out) = (dir.path().join("in"), dir.path().join("out"));
-    let (chunk, data) = (u64::from(CHUNK), pattern(CHUNK as usize, 5));
+    let source = dir.path().join("in");
+    let out = dir.path().join("out");
+    let chunk = u64::from(CHUNK);
+    let data = pattern(CHUNK as usize, 5);
     let file = fs::File::create(&source).expect("made");
     file.set_len(100 * chunk + 7).expect("set");
     for index in [3, 50] {
         file.write_all_at(&data, index * chunk).expect("written");
     }
-    let uploaded = transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {}).await.expect("uploads");
-    assert_eq!((puts(&cluster), uploaded.sent_chunks, uploaded.attr.size), (2, 2, 100 * chunk + 7));
+    let uploaded = transfer::upload(&dfs, &source, b"f", dir.path(), false, |_, _| {})
+        .await
+        .expect("uploads");
+    assert_eq!(
+        (puts(&cluster), uploaded.sent_chunks, uploaded.attr.size),
+        (2, 2, 100 * chunk + 7)
+    );
     let last = AtomicU64::new(0);
     let progress = |done, _| last.store(done, Ordering::SeqCst);
-    transfer::download(&dfs, b"f", &out, progress).await.expect("downloads");
+    transfer::download(&dfs, b"f", &out, progress)
+        .await
+        .expect("downloads");
     assert_eq!(last.load(Ordering::SeqCst), 100 * chunk + 7);
     assert!(fs::read(&out).expect("read") == fs::read(&source).expect("read"));
     let blocks = fs::metadata(&out).expect("there").blocks();
@@ -187,7 +279,9 @@ async fn an_upload_needs_no_room_on_the_local_disk() {
     let source = dir.path().join("in");
     fs::write(&source, pattern(3 * CHUNK as usize, 1)).expect("write");
     // No directory can be made within a file.
-    let uploaded = transfer::upload(&dfs, &source, b"f", &source.join("m"), false, |_, _| {}).await.expect("uploads");
+    let uploaded = transfer::upload(&dfs, &source, b"f", &source.join("m"), false, |_, _| {})
+        .await
+        .expect("uploads");
     assert_eq!(uploaded.sent_chunks, 3);
 }
 
@@ -195,15 +289,27 @@ async fn an_upload_needs_no_room_on_the_local_disk() {
 async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
     let cluster = Cluster::start(1, 3).await;
     // Client and servers share a thread. If it stands still for a moment, no call may be repeated.
-    let options = Options { deadline: PATIENT, rpc_timeout: PATIENT, ..cluster.options() };
+    let options = Options {
+        deadline: PATIENT,
+        rpc_timeout: PATIENT,
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let dir = tempfile::tempdir().expect("tmp");
-    let (source, out) = (dir.path().join("in"), dir.path().join("out"));
+    let source = dir.path().join("in");
+    let out = dir.path().join("out");
     let data = pattern(5 * CHUNK as usize, 1);
     fs::write(&source, &data).expect("write");
-    let other = dfs.create(InodeId::ROOT, b"other", NewFile::default()).await.expect("created").attr.ino;
+    let other = dfs
+        .create(InodeId::ROOT, b"other", NewFile::default())
+        .await
+        .expect("created")
+        .attr
+        .ino;
     let upload = async |progress: &(dyn Fn(u64, u64) + Send + Sync)| {
-        transfer::upload(&dfs, &source, b"f", &dir.path().join("m"), false, progress).await.expect("uploads")
+        transfer::upload(&dfs, &source, b"f", &dir.path().join("m"), false, progress)
+            .await
+            .expect("uploads")
     };
     assert_eq!(upload(&|_, _| {}).await.remarks, [""; 0]);
     for replacement in [None, Some(other.0)] {
@@ -214,10 +320,19 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
             }
         })
         .await;
-        assert!(uploaded.remarks[0].contains("published again"), "{:?}", uploaded.remarks);
+        assert!(
+            uploaded.remarks[0].contains("published again"),
+            "{:?}",
+            uploaded.remarks
+        );
         assert_eq!(puts(&cluster) - before, 5, "each chunk is sent once");
-        assert_eq!(dfs.resolve(b"f").await.expect("it is there").ino, uploaded.attr.ino);
-        transfer::download(&dfs, b"f", &out, |_, _| {}).await.expect("downloads");
+        assert_eq!(
+            dfs.resolve(b"f").await.expect("it is there").ino,
+            uploaded.attr.ino
+        );
+        transfer::download(&dfs, b"f", &out, |_, _| {})
+            .await
+            .expect("downloads");
         assert!(fs::read(&out).expect("read") == data);
     }
     // A file that was only renamed is not published twice, and neither is one that was removed after its publication.
@@ -232,24 +347,40 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
     assert_eq!((renamed.attr.ino, renamed.remarks), (ino, vec![]));
     cluster.meta.state.lock().has_consumer = true;
     assert_eq!(upload(&|_, _| {}).await.remarks, [""; 0]);
-    assert_eq!(dfs.resolve(b"f").await.expect_err("it was removed").code, ErrorCode::NotFound);
-    assert_eq!(fs::read_dir(dir.path().join("m")).expect("list").count(), 0, "no manifest is left");
+    assert_eq!(
+        dfs.resolve(b"f").await.expect_err("it was removed").code,
+        ErrorCode::NotFound
+    );
+    assert_eq!(
+        fs::read_dir(dir.path().join("m")).expect("list").count(),
+        0,
+        "no manifest is left"
+    );
 }
 
 #[tokio::test]
 async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resumed_under_the_name() {
     let cluster = Cluster::start(1, 3).await;
     let dir = tempfile::tempdir().expect("tmp");
-    let (source, manifests) = (dir.path().join("in"), dir.path().join("m"));
+    let source = dir.path().join("in");
+    let manifests = dir.path().join("m");
     let data = pattern(5 * CHUNK as usize, 1);
     fs::write(&source, &data).expect("write");
-    let dfs =
-        Dfs::connect(Options { deadline: PATIENT, rpc_timeout: PATIENT, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        deadline: PATIENT,
+        rpc_timeout: PATIENT,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let progress = |done, total| {
         if done == total {
             cluster.meta.set_name(b"f", None);
             // The answer to the publication never arrives.
-            cluster.meta.mutate_delay_ms.store(PATIENT.as_millis() as u64, Ordering::SeqCst);
+            cluster
+                .meta
+                .mutate_delay_ms
+                .store(PATIENT.as_millis() as u64, Ordering::SeqCst);
         }
     };
     let is_published = || {
@@ -264,21 +395,35 @@ async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resume
     cluster.meta.expire_sessions();
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
     let dfs = cluster.connect().await;
-    assert_eq!(dfs.resolve(b"f").await.expect_err("it was removed").code, ErrorCode::NotFound);
-    let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, |_, _| {}).await.expect("uploads");
+    assert_eq!(
+        dfs.resolve(b"f").await.expect_err("it was removed").code,
+        ErrorCode::NotFound
+    );
+    let uploaded = transfer::upload(&dfs, &source, b"f", &manifests, true, |_, _| {})
+        .await
+        .expect("uploads");
     assert_eq!((uploaded.reused_chunks, uploaded.sent_chunks), (5, 0));
     assert!(content(&dfs, dfs.resolve(b"f").await.expect("it is there").ino).await == data);
 }
 
 async fn directory(dfs: &Dfs, parent: InodeId, name: &[u8]) -> InodeId {
-    dfs.mkdir(parent, name, 0o755, 0, 0).await.expect("made").ino
+    dfs.mkdir(parent, name, 0o755, 0, 0)
+        .await
+        .expect("made")
+        .ino
 }
 
 async fn file(dfs: &Dfs, parent: InodeId, name: &[u8], data: &[u8]) {
-    let created = dfs.create(parent, name, NewFile::default()).await.expect("created");
+    let created = dfs
+        .create(parent, name, NewFile::default())
+        .await
+        .expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, data).await.expect("written");
-    writer.publish_and_finish(SetAttr::default()).await.expect("published");
+    writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published");
 }
 
 #[tokio::test]
@@ -292,17 +437,27 @@ async fn what_is_replaced_during_a_clone_is_cloned_and_what_is_removed_is_not() 
     directory(&dfs, tree, b"now a file").await;
     file(&dfs, InodeId::ROOT, b"new 1", b"new").await;
     file(&dfs, InodeId::ROOT, b"new 2", b"new").await;
-    cluster.meta.state.lock().after_listings.push_back(Box::new(move |state| {
-        state.replace(b"new 1", tree.0, b"saved");
-        state.replace(b"new 2", tree.0, b"now a file");
-        state.remove(tree.0, b"removed");
-        state.remove(tree.0, b"removed directory");
-    }));
+    cluster
+        .meta
+        .state
+        .lock()
+        .after_listings
+        .push_back(Box::new(move |state| {
+            state.replace(b"new 1", tree.0, b"saved");
+            state.replace(b"new 2", tree.0, b"now a file");
+            state.remove(tree.0, b"removed");
+            state.remove(tree.0, b"removed directory");
+        }));
     let source = dfs.resolve(b"tree").await.expect("found");
-    let cloned = transfer::clone_tree(&dfs, &source, InodeId::ROOT, b"copy", |_| {}).await.expect("cloned");
+    let cloned = transfer::clone_tree(&dfs, &source, InodeId::ROOT, b"copy", |_| {})
+        .await
+        .expect("cloned");
     assert_eq!((cloned.files, cloned.directories), (2, 1));
     for name in [&b"copy/saved"[..], b"copy/now a file"] {
-        assert_eq!(content(&dfs, dfs.resolve(name).await.expect("cloned").ino).await, b"new");
+        assert_eq!(
+            content(&dfs, dfs.resolve(name).await.expect("cloned").ino).await,
+            b"new"
+        );
     }
 }
 
@@ -318,17 +473,37 @@ async fn a_directory_that_is_replaced_before_it_is_listed_is_cloned() {
         file(&dfs, new, b"new", b"new").await;
     }
     // Both have copies when one of them is listed. Then both are replaced.
-    cluster.meta.state.lock().after_listings.push_back(Box::new(|_| {}));
-    cluster.meta.state.lock().after_listings.push_back(Box::new(move |state| {
-        state.replace(b"new a", tree.0, b"a");
-        state.replace(b"new b", tree.0, b"b");
-    }));
+    cluster
+        .meta
+        .state
+        .lock()
+        .after_listings
+        .push_back(Box::new(|_| {}));
+    cluster
+        .meta
+        .state
+        .lock()
+        .after_listings
+        .push_back(Box::new(move |state| {
+            state.replace(b"new a", tree.0, b"a");
+            state.replace(b"new b", tree.0, b"b");
+        }));
     let source = dfs.resolve(b"tree").await.expect("found");
-    let cloned = transfer::clone_tree(&dfs, &source, InodeId::ROOT, b"copy", |_| {}).await.expect("cloned");
+    let cloned = transfer::clone_tree(&dfs, &source, InodeId::ROOT, b"copy", |_| {})
+        .await
+        .expect("cloned");
     assert_eq!((cloned.files, cloned.directories), (2, 3));
     let mut found = 0;
-    for name in [&b"copy/a/old"[..], b"copy/a/new", b"copy/b/old", b"copy/b/new"] {
+    for name in [
+        &b"copy/a/old"[..],
+        b"copy/a/new",
+        b"copy/b/old",
+        b"copy/b/new",
+    ] {
         found += u32::from(dfs.resolve(name).await.is_ok());
     }
-    assert_eq!(found, 2, "the old content of one directory and the new content of the other");
+    assert_eq!(
+        found, 2,
+        "the old content of one directory and the new content of the other"
+    );
 }

@@ -12,7 +12,10 @@ use crate::{CHUNK, Cluster, LIMIT, PATIENT, eventually, pattern};
 const ROOT: InodeId = InodeId::ROOT;
 
 async fn create(dfs: &Dfs, name: &str) -> Writer {
-    let created = dfs.create(ROOT, name.as_bytes(), NewFile::default()).await.expect("created");
+    let created = dfs
+        .create(ROOT, name.as_bytes(), NewFile::default())
+        .await
+        .expect("created");
     dfs.open_new_writer(&created).await.expect("opens")
 }
 
@@ -28,11 +31,21 @@ async fn an_empty_file_is_published() {
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "empty").await;
     assert!(writer.is_dirty(), "it must be published once");
-    assert_eq!(writer.publish(SetAttr::default()).await.expect("published").size, 0);
+    assert_eq!(
+        writer
+            .publish(SetAttr::default())
+            .await
+            .expect("published")
+            .size,
+        0
+    );
     assert!(!writer.is_dirty());
     assert_eq!(content(&dfs, writer.ino()).await, b"");
     let commits = cluster.meta.calls("mutate");
-    writer.publish(SetAttr::default()).await.expect("nothing to do");
+    writer
+        .publish(SetAttr::default())
+        .await
+        .expect("nothing to do");
     assert_eq!(cluster.meta.calls("mutate"), commits);
     writer.finish().await;
     drop(writer);
@@ -43,12 +56,26 @@ async fn an_empty_file_is_published() {
 async fn an_empty_file_that_has_lost_its_name_can_still_be_written() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let (writer, other) = (create(&dfs, "f").await, create(&dfs, "other").await);
+    let writer = create(&dfs, "f").await;
+    let other = create(&dfs, "other").await;
     cluster.meta.set_name(b"f", Some(other.ino().0));
-    let refused = writer.publish_and_finish(SetAttr::default()).await.expect_err("the name belongs to another file");
+    let refused = writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect_err("the name belongs to another file");
     assert_eq!(refused.code, ErrorCode::AlreadyExists);
-    writer.write_at(0, b"x").await.expect("the writer has not failed");
-    assert_eq!(writer.publish(SetAttr::default()).await.expect("published").size, 1);
+    writer
+        .write_at(0, b"x")
+        .await
+        .expect("the writer has not failed");
+    assert_eq!(
+        writer
+            .publish(SetAttr::default())
+            .await
+            .expect("published")
+            .size,
+        1
+    );
 }
 
 #[tokio::test]
@@ -60,16 +87,28 @@ async fn sizes_around_a_chunk() {
         let writer = create(&dfs, &format!("f{len}")).await;
         let data = pattern(len, len as u64);
         for (i, piece) in data.chunks(10_007).enumerate() {
-            writer.write_at((i * 10_007) as u64, piece).await.expect("written");
+            writer
+                .write_at((i * 10_007) as u64, piece)
+                .await
+                .expect("written");
         }
-        assert_eq!(writer.read_at(0, len + 5).await.expect("reads").concat(), data);
+        assert_eq!(
+            writer.read_at(0, len + 5).await.expect("reads").concat(),
+            data
+        );
         let attr = writer
-            .publish_and_finish(SetAttr { mtime: Some(SetTime::At(77)), ..SetAttr::default() })
+            .publish_and_finish(SetAttr {
+                mtime: Some(SetTime::At(77)),
+                ..SetAttr::default()
+            })
             .await
             .expect("published");
         assert_eq!((attr.size, attr.mtime_ns), (len as u64, 77));
         assert!(content(&dfs, attr.ino).await == data, "{len} bytes");
-        assert_eq!(cluster.meta.replicated(attr.ino.0).len(), len.div_ceil(chunk));
+        assert_eq!(
+            cluster.meta.replicated(attr.ino.0).len(),
+            len.div_ceil(chunk)
+        );
     }
 }
 
@@ -80,21 +119,38 @@ async fn appends_and_rewrites_share_untouched_chunks() {
     let writer = create(&dfs, "f").await;
     let mut data = pattern(4 * CHUNK as usize + 100, 1);
     writer.write_at(0, &data).await.expect("written");
-    let ino = writer.publish_and_finish(SetAttr::default()).await.expect("published").ino;
+    let ino = writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published")
+        .ino;
     let before = cluster.meta.replicated(ino.0);
     let writer = dfs.open_writer(ino, false).await.expect("opens");
     assert!(!writer.is_dirty());
-    writer.write_at(data.len() as u64, b"tail").await.expect("written");
+    writer
+        .write_at(data.len() as u64, b"tail")
+        .await
+        .expect("written");
     data.extend_from_slice(b"tail");
-    writer.write_at(u64::from(CHUNK) + 3, b"middle").await.expect("written");
+    writer
+        .write_at(u64::from(CHUNK) + 3, b"middle")
+        .await
+        .expect("written");
     data[CHUNK as usize + 3..][..6].copy_from_slice(b"middle");
     writer.publish(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, ino).await == data);
     let after = cluster.meta.replicated(ino.0);
-    let shared: Vec<bool> = before.iter().zip(&after).map(|(a, b)| a.chunk_id == b.chunk_id).collect();
+    let shared: Vec<bool> = before
+        .iter()
+        .zip(&after)
+        .map(|(a, b)| a.chunk_id == b.chunk_id)
+        .collect();
     assert_eq!(shared, [true, false, true, true, false]);
     // A write after the version was ended opens another one.
-    writer.publish_and_finish(SetAttr::default()).await.expect("nothing new");
+    writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("nothing new");
     writer.write_at(0, b"again").await.expect("written");
     data[..5].copy_from_slice(b"again");
     writer.publish(SetAttr::default()).await.expect("published");
@@ -113,28 +169,44 @@ async fn holes_are_not_stored_and_read_as_zeros() {
     let mut expected = vec![0; usize::try_from(end).expect("small") + 100];
     expected[usize::try_from(end).expect("small")] = b'x';
     assert!(content(&dfs, attr.ino).await == expected);
-    let stored: u32 = cluster.storage.iter().map(|node| node.disk.puts.load(Ordering::SeqCst)).sum();
+    let stored: u32 = cluster
+        .storage
+        .iter()
+        .map(|node| node.disk.puts.load(Ordering::SeqCst))
+        .sum();
     assert_eq!(stored, 1);
 }
 
 #[tokio::test]
 async fn a_file_that_is_written_at_many_places_at_once_is_sent_once() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: PATIENT, rpc_timeout: PATIENT, ..cluster.options() };
+    let options = Options {
+        deadline: PATIENT,
+        rpc_timeout: PATIENT,
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let writer = create(&dfs, "download").await;
     // Sixteen parts of two chunks each, as download programs write them.
-    let (part, piece) = (2 * CHUNK as usize, CHUNK as usize / 4);
+    let part = 2 * CHUNK as usize;
+    let piece = CHUNK as usize / 4;
     let data = pattern(16 * part, 3);
     for at in (0..part).step_by(piece) {
         for start in (0..data.len()).step_by(part) {
             let at = start + at;
-            writer.write_at(at as u64, &data[at..at + piece]).await.expect("written");
+            writer
+                .write_at(at as u64, &data[at..at + piece])
+                .await
+                .expect("written");
         }
     }
     let attr = writer.publish(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, attr.ino).await == data);
-    let stored: u32 = cluster.storage.iter().map(|node| node.disk.puts.load(Ordering::SeqCst)).sum();
+    let stored: u32 = cluster
+        .storage
+        .iter()
+        .map(|node| node.disk.puts.load(Ordering::SeqCst))
+        .sum();
     assert_eq!(stored, 32);
 }
 
@@ -143,15 +215,24 @@ async fn what_was_cut_off_does_not_come_back() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
-    writer.write_at(0, &vec![9; 2 * CHUNK as usize]).await.expect("written");
+    writer
+        .write_at(0, &vec![9; 2 * CHUNK as usize])
+        .await
+        .expect("written");
     writer.publish(SetAttr::default()).await.expect("published");
     writer.truncate(u64::from(CHUNK) + 10).await.expect("cut");
-    writer.truncate(2 * u64::from(CHUNK)).await.expect("extended");
+    writer
+        .truncate(2 * u64::from(CHUNK))
+        .await
+        .expect("extended");
     let attr = writer.publish(SetAttr::default()).await.expect("published");
     let mut expected = vec![9; CHUNK as usize + 10];
     expected.resize(2 * CHUNK as usize, 0);
     assert!(content(&dfs, attr.ino).await == expected);
-    assert_eq!(writer.truncate(u64::MAX).await.expect_err("too large").code, ErrorCode::TooLarge);
+    assert_eq!(
+        writer.truncate(u64::MAX).await.expect_err("too large").code,
+        ErrorCode::TooLarge
+    );
     writer.write_at(0, b"still fine").await.expect("not failed");
 }
 
@@ -162,7 +243,14 @@ fn publications(cluster: &Cluster) -> Vec<(usize, bool)> {
         Op::CommitChanges(commit) => Some((commit.chunks.len(), true)),
         _ => None,
     };
-    cluster.meta.state.lock().applied.iter().filter_map(listed).collect()
+    cluster
+        .meta
+        .state
+        .lock()
+        .applied
+        .iter()
+        .filter_map(listed)
+        .collect()
 }
 
 #[tokio::test]
@@ -172,15 +260,25 @@ async fn a_large_file_is_published_by_its_changes() {
     let writer = create(&dfs, "f").await;
     let mut expected = pattern(10 * CHUNK as usize, 1);
     writer.write_at(0, &expected).await.expect("written");
-    let ino = writer.publish(SetAttr::default()).await.expect("published").ino;
+    let ino = writer
+        .publish(SetAttr::default())
+        .await
+        .expect("published")
+        .ino;
     let change = async |writer: &Writer, expected: &mut Vec<u8>, at: u32| {
-        writer.write_at(u64::from(at * CHUNK), b"changed").await.expect("written");
+        writer
+            .write_at(u64::from(at * CHUNK), b"changed")
+            .await
+            .expect("written");
         expected[(at * CHUNK) as usize..][..7].copy_from_slice(b"changed");
         writer.publish(SetAttr::default()).await.expect("published");
     };
     change(&writer, &mut expected, 3).await;
     // A hole behind the end and a cut.
-    writer.truncate(u64::from(14 * CHUNK)).await.expect("extended");
+    writer
+        .truncate(u64::from(14 * CHUNK))
+        .await
+        .expect("extended");
     writer.truncate(u64::from(13 * CHUNK)).await.expect("cut");
     expected.resize(13 * CHUNK as usize, 0);
     change(&writer, &mut expected, 0).await;
@@ -189,7 +287,10 @@ async fn a_large_file_is_published_by_its_changes() {
     let other = dfs.open_writer(ino, false).await.expect("opened");
     change(&other, &mut expected, 12).await;
     assert!(content(&dfs, ino).await == expected);
-    assert_eq!(publications(&cluster), [(10, false), (1, true), (2, true), (1, true)]);
+    assert_eq!(
+        publications(&cluster),
+        [(10, false), (1, true), (2, true), (1, true)]
+    );
 
     // The first writer does not know what the other one has published, so it has to list everything.
     writer.write_at(0, b"mine").await.expect("written");
@@ -206,12 +307,18 @@ async fn an_old_metadata_node_gets_whole_lists() {
     cluster.meta.state.lock().is_old = true;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
-    writer.write_at(0, &pattern(9 * CHUNK as usize, 1)).await.expect("written");
+    writer
+        .write_at(0, &pattern(9 * CHUNK as usize, 1))
+        .await
+        .expect("written");
     for _ in 0..3 {
         writer.write_at(0, b"x").await.expect("written");
         writer.publish(SetAttr::default()).await.expect("published");
     }
-    assert_eq!(publications(&cluster), [(9, false), (1, true), (9, false), (9, false)]);
+    assert_eq!(
+        publications(&cluster),
+        [(9, false), (1, true), (9, false), (9, false)]
+    );
 }
 
 #[tokio::test]
@@ -226,7 +333,11 @@ async fn a_failed_primary_means_a_new_attempt_elsewhere() {
     let attr = writer.publish(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, attr.ino).await == data);
     for chunk in cluster.meta.replicated(attr.ino.0) {
-        assert!(chunk.replicas.len() >= 2 && !chunk.replicas.contains(&1), "{:?}", chunk.replicas);
+        assert!(
+            chunk.replicas.len() >= 2 && !chunk.replicas.contains(&1),
+            "{:?}",
+            chunk.replicas
+        );
     }
 }
 
@@ -235,7 +346,10 @@ async fn a_failed_primary_means_a_new_attempt_elsewhere() {
 async fn a_node_that_reaches_no_other_does_not_receive_chunks_first() {
     let cluster = Cluster::start(1, 3).await;
     cluster.meta.state.lock().preferred = Some(1);
-    cluster.storage[0].disk.is_cut_off.store(true, Ordering::SeqCst);
+    cluster.storage[0]
+        .disk
+        .is_cut_off
+        .store(true, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
     let data = pattern(3 * CHUNK as usize, 3);
@@ -247,18 +361,33 @@ async fn a_node_that_reaches_no_other_does_not_receive_chunks_first() {
 #[tokio::test]
 async fn too_few_nodes_end_in_an_error_within_the_deadline_and_the_old_content_stays() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: Duration::from_secs(5), ..cluster.options() };
+    let options = Options {
+        deadline: Duration::from_secs(5),
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let writer = create(&dfs, "f").await;
     writer.write_at(0, b"old").await.expect("written");
-    let ino = writer.publish(SetAttr::default()).await.expect("published").ino;
+    let ino = writer
+        .publish(SetAttr::default())
+        .await
+        .expect("published")
+        .ino;
     cluster.storage[0].kill();
     cluster.storage[1].kill();
     writer.write_at(0, b"new").await.expect("buffered");
-    let published = timeout(LIMIT, writer.publish(SetAttr::default())).await.expect("ends");
+    let published = timeout(LIMIT, writer.publish(SetAttr::default()))
+        .await
+        .expect("ends");
     let error = published.expect_err("one node is not a quorum");
     assert_eq!(error.errno(), 5);
-    assert_eq!(writer.publish(SetAttr::default()).await.expect_err("repeated"), error);
+    assert_eq!(
+        writer
+            .publish(SetAttr::default())
+            .await
+            .expect_err("repeated"),
+        error
+    );
     assert_eq!(cluster.meta.layout(ino.0).expect("published").size, 3);
     writer.abort().await;
 }
@@ -270,10 +399,23 @@ async fn a_full_cluster_is_enospc() {
     cluster.meta.state.lock().allocate_error = Some(ErrorCode::NoSpace);
     let writer = create(&dfs, "f").await;
     writer.write_at(0, b"x").await.expect("buffered");
-    assert_eq!(writer.publish(SetAttr::default()).await.expect_err("full").code, ErrorCode::NoSpace);
-    assert_eq!(writer.write_at(0, b"x").await.expect_err("repeated").code, ErrorCode::NoSpace);
+    assert_eq!(
+        writer
+            .publish(SetAttr::default())
+            .await
+            .expect_err("full")
+            .code,
+        ErrorCode::NoSpace
+    );
+    assert_eq!(
+        writer.write_at(0, b"x").await.expect_err("repeated").code,
+        ErrorCode::NoSpace
+    );
     drop(writer);
-    eventually("the pending version is ended", || cluster.meta.pending() == 0).await;
+    eventually("the pending version is ended", || {
+        cluster.meta.pending() == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -281,10 +423,16 @@ async fn an_aborted_writer_publishes_nothing() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
-    writer.write_at(0, &pattern(3 * CHUNK as usize, 1)).await.expect("written");
+    writer
+        .write_at(0, &pattern(3 * CHUNK as usize, 1))
+        .await
+        .expect("written");
     writer.abort().await;
     assert!(writer.publish(SetAttr::default()).await.is_err());
-    eventually("the pending version is ended", || cluster.meta.pending() == 0).await;
+    eventually("the pending version is ended", || {
+        cluster.meta.pending() == 0
+    })
+    .await;
     assert_eq!(cluster.meta.layout(writer.ino().0), None);
 }
 
@@ -292,9 +440,17 @@ async fn an_aborted_writer_publishes_nothing() {
 async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
     let chunk = 256 << 10;
     let cluster = Cluster::with_chunk_size(1, 3, chunk).await;
-    cluster.storage.iter().for_each(|node| node.disk.delay_ms.store(5, Ordering::SeqCst));
+    cluster
+        .storage
+        .iter()
+        .for_each(|node| node.disk.delay_ms.store(5, Ordering::SeqCst));
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let mut tasks = tokio::task::JoinSet::new();
     for i in 0..6u64 {
         let dfs = dfs.clone();
@@ -306,9 +462,16 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
                 let n = if i % 2 == 0 { n } else { (n * 37) % 64 };
                 let _ = piece;
                 let at = n * (64 << 10);
-                writer.write_at(at as u64, &data[at..at + (64 << 10)]).await.expect("written");
+                writer
+                    .write_at(at as u64, &data[at..at + (64 << 10)])
+                    .await
+                    .expect("written");
             }
-            let ino = writer.publish(SetAttr::default()).await.expect("published").ino;
+            let ino = writer
+                .publish(SetAttr::default())
+                .await
+                .expect("published")
+                .ino;
             (ino, data)
         });
     }
@@ -329,23 +492,42 @@ async fn memory_does_not_grow_with_the_number_of_files_that_are_open_for_writing
     let chunk = 256 << 10;
     let cluster = Cluster::with_chunk_size(1, 3, chunk).await;
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let mut files = Vec::new();
     // Each keeps a part of a chunk: in all six times the memory.
     for i in 0..128 {
-        let (writer, data) = (create(&dfs, &format!("f{i}")).await, pattern(200 << 10, i));
-        writer.write_at(0, &data[..190 << 10]).await.expect("written");
+        let writer = create(&dfs, &format!("f{i}")).await;
+        let data = pattern(200 << 10, i);
+        writer
+            .write_at(0, &data[..190 << 10])
+            .await
+            .expect("written");
         files.push((writer, data));
     }
     let (_, peak) = dfs.memory_usage();
     assert!(peak <= 2 * memory + u64::from(chunk), "{peak}");
     for (writer, data) in &files {
-        writer.write_at(190 << 10, &data[190 << 10..]).await.expect("written");
-        let held = writer.read_at(0, data.len()).await.expect("read back").concat();
+        writer
+            .write_at(190 << 10, &data[190 << 10..])
+            .await
+            .expect("written");
+        let held = writer
+            .read_at(0, data.len())
+            .await
+            .expect("read back")
+            .concat();
         assert!(held == *data);
     }
     for (writer, data) in &files {
-        let attr = writer.publish_and_finish(SetAttr::default()).await.expect("published");
+        let attr = writer
+            .publish_and_finish(SetAttr::default())
+            .await
+            .expect("published");
         assert!(content(&dfs, attr.ino).await == *data);
     }
     let (_, peak) = dfs.memory_usage();
@@ -355,7 +537,12 @@ async fn memory_does_not_grow_with_the_number_of_files_that_are_open_for_writing
 #[tokio::test]
 async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short() {
     let cluster = Cluster::with_chunk_size(1, 3, 256 << 10).await;
-    let dfs = Dfs::connect(Options { memory_bytes: 1 << 20, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        memory_bytes: 1 << 20,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let idle = create(&dfs, "log").await;
     idle.write_at(0, b"synced").await.expect("written");
     idle.publish(SetAttr::default()).await.expect("published");
@@ -364,7 +551,10 @@ async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short
     // Together they need far more than the memory, so open chunks of other files are looked for.
     for i in 0..32 {
         let writer = create(&dfs, &format!("f{i}")).await;
-        writer.write_at(0, &pattern(200 << 10, i)).await.expect("written");
+        writer
+            .write_at(0, &pattern(200 << 10, i))
+            .await
+            .expect("written");
         others.push(writer);
     }
     assert!(idle.has_ended() && !idle.is_dirty());
@@ -375,19 +565,31 @@ async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short
 async fn writers_that_have_lost_their_session_give_their_memory_back() {
     let cluster = Cluster::with_chunk_size(1, 3, 256 << 10).await;
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options { memory_bytes: memory, ..cluster.options() }).await.expect("connects");
+    let dfs = Dfs::connect(Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
     let mut lost = Vec::new();
     for i in 0..32 {
         let writer = create(&dfs, &format!("f{i}")).await;
-        writer.write_at(0, &pattern(200 << 10, i)).await.expect("written");
+        writer
+            .write_at(0, &pattern(200 << 10, i))
+            .await
+            .expect("written");
         lost.push(writer);
     }
     cluster.meta.expire_sessions();
-    let (writer, data) = (create(&dfs, "new").await, pattern(200 << 10, 99));
+    let writer = create(&dfs, "new").await;
+    let data = pattern(200 << 10, 99);
     assert!(lost.iter().all(|writer| writer.has_ended()));
     writer.write_at(0, &data).await.expect("written");
     assert!(dfs.memory_usage().0 < memory, "{:?}", dfs.memory_usage());
-    let attr = writer.publish_and_finish(SetAttr::default()).await.expect("published");
+    let attr = writer
+        .publish_and_finish(SetAttr::default())
+        .await
+        .expect("published");
     assert!(content(&dfs, attr.ino).await == data);
     for writer in lost {
         writer.read_at(0, 1).await.expect_err("its bytes are lost");
@@ -398,7 +600,9 @@ async fn writers_that_have_lost_their_session_give_their_memory_back() {
 async fn save(dfs: &Dfs, writer: &Writer) -> Result<Option<u64>, ErrorCode> {
     let current = dfs.getattr(writer.ino()).await.expect("exists").file_id;
     let saved = writer.save(current, SetAttr::default(), || true).await;
-    saved.map(|attr| attr.map(|attr| attr.size)).map_err(|error| error.code)
+    saved
+        .map(|attr| attr.map(|attr| attr.size))
+        .map_err(|error| error.code)
 }
 
 #[tokio::test]
@@ -408,19 +612,42 @@ async fn what_is_appended_is_saved_in_parts() {
     let writer = create(&dfs, "log").await;
     let mut expected = pattern(10 * CHUNK as usize + 5, 1);
     writer.append(&expected).await.expect("written");
-    assert_eq!(writer.save(None, SetAttr::default(), || false).await.expect("asked"), None);
+    assert_eq!(
+        writer
+            .save(None, SetAttr::default(), || false)
+            .await
+            .expect("asked"),
+        None
+    );
     assert_eq!(save(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
-    assert_eq!(save(&dfs, &writer).await, Ok(None), "nothing was written since");
-    let gets = || -> usize { cluster.storage.iter().map(|node| node.disk.gets.lock().len()).sum() };
+    assert_eq!(
+        save(&dfs, &writer).await,
+        Ok(None),
+        "nothing was written since"
+    );
+    let gets = || -> usize {
+        cluster
+            .storage
+            .iter()
+            .map(|node| node.disk.gets.lock().len())
+            .sum()
+    };
     for turn in 0..4 {
-        assert!(!writer.is_dirty() && content(&dfs, writer.ino()).await == expected, "{turn}");
+        assert!(
+            !writer.is_dirty() && content(&dfs, writer.ino()).await == expected,
+            "{turn}"
+        );
         // In one chunk, and over a border.
         let more = pattern(if turn == 2 { CHUNK as usize } else { 7 }, turn);
         let before = gets();
         writer.append(&more).await.expect("appended");
         expected.extend(more);
         assert_eq!(save(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
-        assert_eq!(gets(), before, "appending needs nothing that was stored before");
+        assert_eq!(
+            gets(),
+            before,
+            "appending needs nothing that was stored before"
+        );
     }
     assert_eq!(
         publications(&cluster),
@@ -439,7 +666,8 @@ async fn what_is_appended_is_saved_in_parts() {
 async fn a_save_replaces_nothing_that_others_have_published() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let (new, other) = (create(&dfs, "new").await, create(&dfs, "other").await);
+    let new = create(&dfs, "new").await;
+    let other = create(&dfs, "other").await;
     new.append(b"mine").await.expect("appended");
     cluster.meta.set_name(b"new", Some(other.ino().0));
     assert_eq!(save(&dfs, &new).await, Err(ErrorCode::AlreadyExists));
@@ -449,8 +677,15 @@ async fn a_save_replaces_nothing_that_others_have_published() {
     let before = dfs.getattr(other.ino()).await.expect("exists").file_id;
     other.append(b"theirs").await.expect("appended");
     other.publish(SetAttr::default()).await.expect("published");
-    assert_eq!(save(&dfs, &late).await, Ok(None), "nothing is stored in vain");
-    let refused = late.save(before, SetAttr::default(), || true).await.expect_err("published after the question");
+    assert_eq!(
+        save(&dfs, &late).await,
+        Ok(None),
+        "nothing is stored in vain"
+    );
+    let refused = late
+        .save(before, SetAttr::default(), || true)
+        .await
+        .expect_err("published after the question");
     assert_eq!(refused.code, ErrorCode::Stale);
     assert_eq!(content(&dfs, late.ino()).await, b"theirs");
     late.publish(SetAttr::default()).await.expect("published");
@@ -462,18 +697,37 @@ async fn a_save_replaces_nothing_that_others_have_published() {
 #[tokio::test]
 async fn the_last_save_is_tried_at_once_and_harms_nobody() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: LIMIT, retry_attempts_max: Some(2), ..cluster.options() };
+    let options = Options {
+        deadline: LIMIT,
+        retry_attempts_max: Some(2),
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
     let writer = create(&dfs, "new").await;
     writer.write_at(0, b"one ").await.expect("written");
-    let fail_puts = |times| cluster.storage.iter().for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst));
+    let fail_puts = |times| {
+        cluster
+            .storage
+            .iter()
+            .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
+    };
     fail_puts(u32::MAX);
     save(&dfs, &writer).await.expect_err("cannot be stored");
-    writer.save_last(None, SetAttr::default()).await.expect_err("cannot be stored");
+    writer
+        .save_last(None, SetAttr::default())
+        .await
+        .expect_err("cannot be stored");
     fail_puts(0);
     writer.write_at(4, b"two").await.expect("written");
-    assert_eq!(save(&dfs, &writer).await, Ok(None), "it is too early for another attempt");
-    let saved = writer.save_last(None, SetAttr::default()).await.expect("saved");
+    assert_eq!(
+        save(&dfs, &writer).await,
+        Ok(None),
+        "it is too early for another attempt"
+    );
+    let saved = writer
+        .save_last(None, SetAttr::default())
+        .await
+        .expect("saved");
     assert_eq!(saved.map(|attr| attr.size), Some(7));
     assert_eq!(content(&dfs, writer.ino()).await, b"one two");
 }
@@ -481,22 +735,40 @@ async fn the_last_save_is_tried_at_once_and_harms_nobody() {
 #[tokio::test]
 async fn a_save_that_fails_harms_nobody() {
     let cluster = Cluster::start(1, 3).await;
-    let options = Options { deadline: LIMIT, retry_attempts_max: Some(2), ..cluster.options() };
+    let options = Options {
+        deadline: LIMIT,
+        retry_attempts_max: Some(2),
+        ..cluster.options()
+    };
     let dfs = Dfs::connect(options).await.expect("connects");
-    let (one, two) = (create(&dfs, "one").await, create(&dfs, "two").await);
+    let one = create(&dfs, "one").await;
+    let two = create(&dfs, "two").await;
     one.append(b"one ").await.expect("appended");
     two.append(b"one ").await.expect("appended");
-    let fail_puts = |times| cluster.storage.iter().for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst));
+    let fail_puts = |times| {
+        cluster
+            .storage
+            .iter()
+            .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
+    };
     fail_puts(u32::MAX);
     save(&dfs, &one).await.expect_err("cannot be stored");
     fail_puts(0);
     cluster.meta.lose_answers.store(u32::MAX, Ordering::SeqCst);
     save(&dfs, &two).await.expect_err("no answer");
     cluster.meta.lose_answers.store(0, Ordering::SeqCst);
-    assert_eq!(content(&dfs, two.ino()).await, b"one ", "it was published all the same");
+    assert_eq!(
+        content(&dfs, two.ino()).await,
+        b"one ",
+        "it was published all the same"
+    );
     for writer in [one, two] {
         writer.append(b"two").await.expect("appended");
-        assert_eq!(save(&dfs, &writer).await, Ok(None), "it is too early for another attempt");
+        assert_eq!(
+            save(&dfs, &writer).await,
+            Ok(None),
+            "it is too early for another attempt"
+        );
         writer.publish(SetAttr::default()).await.expect("published");
         writer.append(b" three").await.expect("appended");
         assert_eq!(save(&dfs, &writer).await, Ok(Some(13)));

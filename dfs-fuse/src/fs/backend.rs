@@ -4,8 +4,8 @@ use std::{future::Future, sync::Arc};
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, Created, Dfs, DirPage, Error, LockRequest, NewFile, NewNode, Pin, Reader, RenameFlags, Seek, StatFs,
-    Writer,
+    ClusterClock, Created, Dfs, DirPage, Error, LockRequest, NewFile, NewNode, Pin, Reader,
+    RenameFlags, Seek, StatFs, Writer,
 };
 use dfs_common::{Attr, FileId, InodeId, Layout, SetAttr, lock::Lock};
 use dfs_proto::convert::NodeAddress;
@@ -85,7 +85,11 @@ pub(crate) trait VersionWriter: Send + Sync + 'static {
         is_wanted: impl Fn() -> bool + Send,
     ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
     /// Publishes the content before another process takes over.
-    fn save_last(&self, current: Option<FileId>, set: SetAttr) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
+    fn save_last(
+        &self,
+        current: Option<FileId>,
+        set: SetAttr,
+    ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
     /// Whether a save that has not been answered may have published `version`.
     fn may_have_saved(&self, version: FileId) -> bool;
     /// Publishes the content and ends the pending version.
@@ -107,7 +111,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn clock(&self) -> Arc<ClusterClock>;
     fn lookup(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Attr>> + Send;
     /// Finds the name as other mounts see it.
-    fn lookup_published(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
+    fn lookup_published(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
     fn getattr(&self, ino: InodeId) -> impl Future<Output = Outcome<Attr>> + Send;
     fn setattr(&self, ino: InodeId, change: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
     fn readdir(
@@ -130,7 +138,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ) -> impl Future<Output = Outcome<()>> + Send;
     fn removexattr(&self, ino: InodeId, name: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
     fn statfs(&self) -> impl Future<Output = Outcome<StatFs>> + Send;
-    fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> impl Future<Output = Outcome<Created>> + Send;
+    fn create(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        file: NewFile,
+    ) -> impl Future<Output = Outcome<Created>> + Send;
     fn mkdir(
         &self,
         parent: InodeId,
@@ -147,9 +160,23 @@ pub(crate) trait Backend: Send + Sync + 'static {
         uid: u32,
         gid: u32,
     ) -> impl Future<Output = Outcome<Attr>> + Send;
-    fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> impl Future<Output = Outcome<Attr>> + Send;
-    fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Attr>> + Send;
-    fn unlink(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<(Attr, Option<Attr>)>> + Send;
+    fn mknod(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        node: NewNode,
+    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    fn link(
+        &self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    fn unlink(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Outcome<(Attr, Option<Attr>)>> + Send;
     fn rmdir(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
     fn rename(
         &self,
@@ -160,21 +187,40 @@ pub(crate) trait Backend: Send + Sync + 'static {
         flags: RenameFlags,
     ) -> impl Future<Output = Outcome<()>> + Send;
     fn open_reader(&self, ino: InodeId) -> impl Future<Output = Outcome<Self::Reader>> + Send;
-    fn open_version(&self, version: FileId, last: Attr) -> impl Future<Output = Outcome<Self::Reader>> + Send;
+    fn open_version(
+        &self,
+        version: FileId,
+        last: Attr,
+    ) -> impl Future<Output = Outcome<Self::Reader>> + Send;
     fn pin(&self, version: FileId) -> Self::Pin;
-    fn open_new_writer(&self, created: &Created) -> impl Future<Output = Outcome<Self::Writer>> + Send;
-    fn open_writer(&self, ino: InodeId, truncate: bool) -> impl Future<Output = Outcome<Self::Writer>> + Send;
-    fn layout(&self, ino: InodeId) -> impl Future<Output = Outcome<(Attr, Layout, Vec<NodeAddress>)>> + Send;
+    fn open_new_writer(
+        &self,
+        created: &Created,
+    ) -> impl Future<Output = Outcome<Self::Writer>> + Send;
+    fn open_writer(
+        &self,
+        ino: InodeId,
+        truncate: bool,
+    ) -> impl Future<Output = Outcome<Self::Writer>> + Send;
+    fn layout(
+        &self,
+        ino: InodeId,
+    ) -> impl Future<Output = Outcome<(Attr, Layout, Vec<NodeAddress>)>> + Send;
     fn take_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
         wait: bool,
     ) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
-    fn test_lock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
+    fn test_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
     fn give_up_lock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = ()> + Send;
     /// Releases a lock that was granted, but refused to its owner.
-    fn take_back_lock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = ()> + Send;
+    fn take_back_lock(&self, ino: InodeId, request: LockRequest)
+    -> impl Future<Output = ()> + Send;
     /// Whether the owner has an exclusive lock in the range of `request`.
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool;
     /// Whether the owner believes that it has a lock on the file that has ended with its session.
@@ -211,7 +257,13 @@ impl VersionWriter for Writer {
     async fn read_at(&self, offset: u64, len: usize) -> Outcome<Vec<Bytes>> {
         Self::read_at(self, offset, len).await
     }
-    async fn share_from(&self, from: &Reader, from_offset: u64, offset: u64, len: u64) -> Outcome<u64> {
+    async fn share_from(
+        &self,
+        from: &Reader,
+        from_offset: u64,
+        offset: u64,
+        len: u64,
+    ) -> Outcome<u64> {
         Self::share_from(self, from, from_offset, offset, len).await
     }
     async fn zero_range(&self, offset: u64, len: u64) -> Outcome<()> {
@@ -307,7 +359,13 @@ impl Backend for Dfs {
     async fn setattr(&self, ino: InodeId, change: SetAttr) -> Outcome<Attr> {
         Self::setattr(self, ino, change).await
     }
-    async fn readdir(&self, ino: InodeId, after: &[u8], limit: u32, with_attrs: bool) -> Outcome<DirPage> {
+    async fn readdir(
+        &self,
+        ino: InodeId,
+        after: &[u8],
+        limit: u32,
+        with_attrs: bool,
+    ) -> Outcome<DirPage> {
         Self::readdir(self, ino, after, limit, with_attrs).await
     }
     async fn readlink(&self, ino: InodeId) -> Outcome<Vec<u8>> {
@@ -319,7 +377,14 @@ impl Backend for Dfs {
     async fn listxattr(&self, ino: InodeId) -> Outcome<Vec<Vec<u8>>> {
         Self::listxattr(self, ino).await
     }
-    async fn setxattr(&self, ino: InodeId, name: &[u8], value: &[u8], create: bool, replace: bool) -> Outcome<()> {
+    async fn setxattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        create: bool,
+        replace: bool,
+    ) -> Outcome<()> {
         Self::setxattr(self, ino, name, value, create, replace).await
     }
     async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Outcome<()> {
@@ -331,10 +396,24 @@ impl Backend for Dfs {
     async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<Created> {
         Self::create(self, parent, name, file).await
     }
-    async fn mkdir(&self, parent: InodeId, name: &[u8], mode: u32, uid: u32, gid: u32) -> Outcome<Attr> {
+    async fn mkdir(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        uid: u32,
+        gid: u32,
+    ) -> Outcome<Attr> {
         Self::mkdir(self, parent, name, mode, uid, gid).await
     }
-    async fn symlink(&self, parent: InodeId, name: &[u8], target: &[u8], uid: u32, gid: u32) -> Outcome<Attr> {
+    async fn symlink(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        target: &[u8],
+        uid: u32,
+        gid: u32,
+    ) -> Outcome<Attr> {
         Self::symlink(self, parent, name, target, uid, gid).await
     }
     async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> Outcome<Attr> {
@@ -377,7 +456,12 @@ impl Backend for Dfs {
     async fn layout(&self, ino: InodeId) -> Outcome<(Attr, Layout, Vec<NodeAddress>)> {
         Self::layout(self, ino).await
     }
-    async fn take_lock(&self, ino: InodeId, request: LockRequest, wait: bool) -> Outcome<Option<Lock>> {
+    async fn take_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        wait: bool,
+    ) -> Outcome<Option<Lock>> {
         Self::take_lock(self, ino, request, wait).await
     }
     async fn test_lock(&self, ino: InodeId, request: LockRequest) -> Outcome<Option<Lock>> {

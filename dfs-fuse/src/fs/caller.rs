@@ -51,12 +51,17 @@ impl Reader {
     fn start() -> io::Result<Self> {
         let (questions, asked) = mpsc::channel::<Question>();
         let (sender, stat) = mpsc::sync_channel(1);
-        thread::Builder::new().name("ask-proc".into()).spawn(move || {
-            // Fails only if the thread that has started this one panicked.
-            let _ = sender.send(fs::File::open("/proc/thread-self/stat"));
-            asked.iter().for_each(|question| question());
-        })?;
-        Ok(Self { questions, stat: stat.recv().map_err(io::Error::other)?? })
+        thread::Builder::new()
+            .name("ask-proc".into())
+            .spawn(move || {
+                // Fails only if the thread that has started this one panicked.
+                let _ = sender.send(fs::File::open("/proc/thread-self/stat"));
+                asked.iter().for_each(|question| question());
+            })?;
+        Ok(Self {
+            questions,
+            stat: stat.recv().map_err(io::Error::other)??,
+        })
     }
 
     /// Whether the thread neither runs nor waits for a processor (proc(5), field 3).
@@ -72,7 +77,9 @@ impl Reader {
 fn ask<T: Send + 'static>(unknown: T, look: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, answer) = mpsc::sync_channel(1);
     let free = idle().pop();
-    let Ok(reader) = free.map_or_else(Reader::start, Ok) else { return unknown };
+    let Ok(reader) = free.map_or_else(Reader::start, Ok) else {
+        return unknown;
+    };
     let question = Box::new(move || {
         // Fails if the answer is too late and nobody waits for it.
         let _ = sender.send(look());
@@ -109,7 +116,8 @@ pub(crate) enum Closing {
 /// up before its descriptors. This file is not one of those that may block.
 fn has_memory(pid: u32) -> bool {
     let mut first = [b'0'];
-    let read = fs::File::open(format!("/proc/{pid}/statm")).and_then(|statm| statm.read_at(&mut first, 0));
+    let read =
+        fs::File::open(format!("/proc/{pid}/statm")).and_then(|statm| statm.read_at(&mut first, 0));
     read.is_ok() && first != [b'0']
 }
 
@@ -120,15 +128,23 @@ pub(crate) fn closing(pid: u32) -> Closing {
         return Closing::Explicitly;
     }
     ask(Closing::Explicitly, move || {
-        fs::read_to_string(format!("/proc/{pid}/stat")).map_or(Closing::Explicitly, |stat| parse_stat(&stat))
+        fs::read_to_string(format!("/proc/{pid}/stat"))
+            .map_or(Closing::Explicitly, |stat| parse_stat(&stat))
     })
 }
 
 fn parse_stat(stat: &str) -> Closing {
     // Field 2 contains the name of the command, which may include spaces and parentheses.
-    let Some((_, rest)) = stat.rsplit_once(')') else { return Closing::Explicitly };
+    let Some((_, rest)) = stat.rsplit_once(')') else {
+        return Closing::Explicitly;
+    };
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    let number = |field: usize| fields.get(field - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+    let number = |field: usize| {
+        fields
+            .get(field - 3)
+            .and_then(|text| text.parse::<u64>().ok())
+            .unwrap_or(0)
+    };
     if number(9) & PF_EXITING == 0 {
         return Closing::Explicitly;
     }
@@ -152,14 +168,18 @@ pub(crate) enum Pending {
 /// Returns which signals wait for the thread `pid` (proc(5), SigPnd and similar fields of /proc/PID/status).
 pub(crate) fn pending(pid: u32) -> Pending {
     ask(Pending::Nothing, move || {
-        fs::read_to_string(format!("/proc/{pid}/status")).map_or(Pending::Nothing, |status| parse_pending(&status))
+        fs::read_to_string(format!("/proc/{pid}/status"))
+            .map_or(Pending::Nothing, |status| parse_pending(&status))
     })
 }
 
 fn parse_pending(status: &str) -> Pending {
     let set = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        line.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or(0)
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        line.and_then(|text| u64::from_str_radix(text.trim(), 16).ok())
+            .unwrap_or(0)
     };
     let waiting = set("SigPnd") | set("ShdPnd");
     if waiting & 1 << (libc::SIGKILL - 1) != 0 {
@@ -188,7 +208,8 @@ pub(crate) enum Call {
 pub(crate) fn locking_call(pid: u32) -> Call {
     // The kernel waits with its answer for a thread that is about to sleep.
     ask(Call::Running, move || {
-        fs::read_to_string(format!("/proc/{pid}/syscall")).map_or(Call::Unknown, |text| parse_syscall(&text))
+        fs::read_to_string(format!("/proc/{pid}/syscall"))
+            .map_or(Call::Unknown, |text| parse_syscall(&text))
     })
 }
 
@@ -209,7 +230,10 @@ fn parse_syscall(text: &str) -> Call {
 /// closes the first one before the command has written anything. If it opens the file again, it may want to read what it
 /// has written.
 pub(crate) fn holds_another(pid: u32, device: (u32, u32), ino: InodeId) -> bool {
-    pid != 0 && ask(false, move || scan_descriptors(pid, device, ino).unwrap_or(false))
+    pid != 0
+        && ask(false, move || {
+            scan_descriptors(pid, device, ino).unwrap_or(false)
+        })
 }
 
 fn scan_descriptors(pid: u32, device: (u32, u32), ino: InodeId) -> io::Result<bool> {
@@ -220,7 +244,10 @@ fn scan_descriptors(pid: u32, device: (u32, u32), ino: InodeId) -> io::Result<bo
             // Other file systems, in particular those in memory, have the same low inode numbers as a young cluster. The
             // process may see this mount under several numbers, but all have its device.
             let mounts = mount_table::parse(&fs::read(format!("/proc/{pid}/mountinfo"))?);
-            if mounts.iter().any(|seen| seen.id == mount && seen.device == device) {
+            if mounts
+                .iter()
+                .any(|seen| seen.id == mount && seen.device == device)
+            {
                 return Ok(true);
             }
         }
@@ -230,18 +257,34 @@ fn scan_descriptors(pid: u32, device: (u32, u32), ino: InodeId) -> io::Result<bo
 
 /// The number of the mount on which a descriptor is open, if it can write to an inode `ino` there.
 fn mount_of_writable(fdinfo: &str, ino: InodeId) -> Option<u32> {
-    let field = |name: &str| fdinfo.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let flags = field("flags:").and_then(|text| i32::from_str_radix(text, 8).ok()).unwrap_or(0);
+    let field = |name: &str| {
+        fdinfo
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .map(str::trim)
+    };
+    let flags = field("flags:")
+        .and_then(|text| i32::from_str_radix(text, 8).ok())
+        .unwrap_or(0);
     let is_of = field("ino:").and_then(|text| text.parse().ok()) == Some(ino.0);
-    field("mnt_id:")?.parse().ok().filter(|_| is_of && flags & libc::O_ACCMODE != libc::O_RDONLY)
+    field("mnt_id:")?
+        .parse()
+        .ok()
+        .filter(|_| is_of && flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
 /// The device of the mount with `path`.
 #[cfg(test)]
 pub(super) fn device_of(path: &std::path::Path) -> (u32, u32) {
     let path = path.canonicalize().expect("it exists");
-    let mounts = mount_table::read().expect("reads").into_iter().filter(|mount| path.starts_with(&mount.path));
-    mounts.max_by_key(|mount| mount.path.as_os_str().len()).expect("there is a root").device
+    let mounts = mount_table::read()
+        .expect("reads")
+        .into_iter()
+        .filter(|mount| path.starts_with(&mount.path));
+    mounts
+        .max_by_key(|mount| mount.path.as_os_str().len())
+        .expect("there is a root")
+        .device
 }
 
 #[cfg(test)]
@@ -284,7 +327,10 @@ mod tests {
         assert_eq!(parse_stat(&stat("sh", 0x40_0004, 0)), Closing::AtExit);
         assert_eq!(parse_stat(&stat("sh", 0x40_0004, 768)), Closing::AtExit);
         assert_eq!(parse_stat(&stat("sh", 0x40_0004, 9)), Closing::Killed(9));
-        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 0x80 | 11)), Closing::Killed(11));
+        assert_eq!(
+            parse_stat(&stat("sh", 0x40_0004, 0x80 | 11)),
+            Closing::Killed(11)
+        );
         assert_eq!(parse_stat(&stat("a) b (c", 4, 15)), Closing::Killed(15));
     }
 
@@ -311,8 +357,14 @@ mod tests {
 
     #[test]
     fn calls_that_lock_are_told_apart() {
-        assert_eq!(parse_syscall(&format!("{} 0x3 0x2 0x0\n", libc::SYS_flock)), Call::Locks(Class::Whole));
-        assert_eq!(parse_syscall(&format!("{} 0x3 0x7 0x0\n", libc::SYS_fcntl)), Call::Locks(Class::Record));
+        assert_eq!(
+            parse_syscall(&format!("{} 0x3 0x2 0x0\n", libc::SYS_flock)),
+            Call::Locks(Class::Whole)
+        );
+        assert_eq!(
+            parse_syscall(&format!("{} 0x3 0x7 0x0\n", libc::SYS_fcntl)),
+            Call::Locks(Class::Record)
+        );
         assert_eq!(parse_syscall("0 0x3"), Call::Unknown);
         assert_eq!(parse_syscall("running\n"), Call::Running);
     }
@@ -328,7 +380,10 @@ mod tests {
         assert_eq!(parse_pending(&status(0x100, 0, 0, 0)), Pending::Kill);
         assert_eq!(parse_pending(&status(0, 0x100, 0, 0)), Pending::Kill);
         assert_eq!(parse_pending(&status(0x2000, 0, 0, 0)), Pending::Signal);
-        assert_eq!(parse_pending(&status(0x2000, 0x2, 0x2000, 0x2)), Pending::Nothing);
+        assert_eq!(
+            parse_pending(&status(0x2000, 0x2, 0x2000, 0x2)),
+            Pending::Nothing
+        );
         assert_eq!(parse_pending(""), Pending::Nothing);
         assert_eq!(pending(std::process::id()), Pending::Nothing);
     }
@@ -337,16 +392,26 @@ mod tests {
     fn finds_a_writable_duplicate() {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         let ino = InodeId(file.as_file().metadata().expect("metadata").ino());
-        let (device, me) = (device_of(file.path()), std::process::id());
+        let device = device_of(file.path());
+        let me = std::process::id();
         assert!(holds_another(me, device, ino));
-        assert!(!holds_another(me, (device.0, device.1 + 1), ino), "a file of another file system has the same number");
+        assert!(
+            !holds_another(me, (device.0, device.1 + 1), ino),
+            "a file of another file system has the same number"
+        );
         let readable = fs::File::open(file.path()).expect("open");
         let path = file.into_temp_path();
-        assert!(!holds_another(me, device, ino), "a read-only descriptor does not count");
+        assert!(
+            !holds_another(me, device, ino),
+            "a read-only descriptor does not count"
+        );
         drop((readable, path));
         let (_reading, writing) = io::pipe().expect("pipe");
         let writing = fs::File::from(std::os::fd::OwnedFd::from(writing));
         let ino = InodeId(writing.metadata().expect("metadata").ino());
-        assert!(!holds_another(me, device, ino), "a pipe is no file of a mount");
+        assert!(
+            !holds_another(me, device, ino),
+            "a pipe is no file of a mount"
+        );
     }
 }

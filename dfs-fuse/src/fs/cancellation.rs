@@ -11,7 +11,10 @@ use super::error::Error;
 /// ETIMEDOUT if the program was already told that the operation failed.
 pub(crate) fn check() -> Result<(), Error> {
     if is_answered() {
-        return Err(Error::refused(libc::ETIMEDOUT, "whoever asked for it has been told that it failed"));
+        return Err(Error::refused(
+            libc::ETIMEDOUT,
+            "whoever asked for it has been told that it failed",
+        ));
     }
     Ok(())
 }

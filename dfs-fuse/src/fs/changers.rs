@@ -17,7 +17,8 @@ pub(crate) struct Process {
 
 impl Process {
     fn is(self, other: Self) -> bool {
-        self.owner.is_some() && self.owner == other.owner || self.thread != 0 && self.thread == other.thread
+        self.owner.is_some() && self.owner == other.owner
+            || self.thread != 0 && self.thread == other.thread
     }
 }
 
@@ -37,7 +38,10 @@ impl Changers {
         let mut known = self.0.lock();
         let before = known.last;
         known.are_several |= before.is_some_and(|before| !before.is(process));
-        known.last = Some(Process { owner: process.owner.or(before.and_then(|before| before.owner)), ..process });
+        known.last = Some(Process {
+            owner: process.owner.or(before.and_then(|before| before.owner)),
+            ..process
+        });
     }
 
     /// Whether nobody but the owner of these record locks has changed the file.
@@ -75,11 +79,16 @@ impl<B: Backend> Fs<B> {
     /// To be called before the record locks of `owner` are released because it closes the file. If it was killed, what it
     /// has written under them is half done, and nobody else may continue with that. Its handle is released only later.
     pub(super) fn leave_behind(&self, ino: InodeId, owner: u64) {
-        let Some(inode) = self.inodes.get(ino).filter(|inode| inode.was_killed()) else { return };
+        let Some(inode) = self.inodes.get(ino).filter(|inode| inode.was_killed()) else {
+            return;
+        };
         let left = self.handles.map(|handle| match handle {
-            Handle::Write { inode, changers, number, .. } if inode.ino == ino && changers.is_only(owner) => {
-                Some(*number)
-            }
+            Handle::Write {
+                inode,
+                changers,
+                number,
+                ..
+            } if inode.ino == ino && changers.is_only(owner) => Some(*number),
             _ => None,
         });
         inode.leave_changes(&left.into_iter().flatten().collect::<Vec<_>>());

@@ -153,8 +153,15 @@ impl Coherence {
             names: LruCache::new(RECENT_MAX),
             names_dropped: 0,
         };
-        let (as_of, urge) = (watch::Sender::new(None), Notify::new());
-        Self { bound, kernel: OnceLock::new(), state: Mutex::new(state), as_of, urge }
+        let as_of = watch::Sender::new(None);
+        let urge = Notify::new();
+        Self {
+            bound,
+            kernel: OnceLock::new(),
+            state: Mutex::new(state),
+            as_of,
+            urge,
+        }
     }
 
     /// Sets the kernel of the running session.
@@ -189,7 +196,11 @@ impl Coherence {
     /// How long the kernel may cache an answer that was requested at `mark` and depends on `inodes`.
     pub(crate) fn ttl(&self, mark: Mark, inodes: &[InodeId]) -> Duration {
         let state = self.state.lock();
-        if state.has_changed(mark, inodes) { Duration::ZERO } else { self.ttl_in(&state) }
+        if state.has_changed(mark, inodes) {
+            Duration::ZERO
+        } else {
+            self.ttl_in(&state)
+        }
     }
 
     /// Whether one of `inodes`, or an entry of one, may have changed since `mark`.
@@ -200,7 +211,11 @@ impl Coherence {
     /// Whether others have changed a name since `mark`.
     pub(crate) fn has_name_changed(&self, mark: Mark, dir: InodeId, name: &[u8]) -> bool {
         let state = self.state.lock();
-        state.names_dropped > mark.0 || state.names.peek(&(dir, name.to_vec())).is_some_and(|number| *number > mark.0)
+        state.names_dropped > mark.0
+            || state
+                .names
+                .peek(&(dir, name.to_vec()))
+                .is_some_and(|number| *number > mark.0)
     }
 
     /// Whether other mounts depend on directories of this one.
@@ -209,7 +224,11 @@ impl Coherence {
     }
 
     fn ttl_in(&self, state: &State) -> Duration {
-        if is_leased(state) && !state.is_built_on { self.bound.max(LEASED_TTL) } else { self.bound }
+        if is_leased(state) && !state.is_built_on {
+            self.bound.max(LEASED_TTL)
+        } else {
+            self.bound
+        }
     }
 
     /// Notes a change made through this mount. The kernel knows it, but answers that are on their way may be older.
@@ -238,9 +257,18 @@ impl Coherence {
     pub(crate) fn dir(&self, ino: InodeId) -> Option<Found> {
         let state = self.state.lock();
         let last = state.recent.peek(&ino)?;
-        let (attr, arrived) = last.dir.as_deref().filter(|_| last.number > state.dir_moved)?;
-        let ttl = self.ttl_in(&state).checked_sub(arrived.elapsed()).filter(|left| !left.is_zero())?;
-        Some(Found { attr: attr.clone(), ttl })
+        let (attr, arrived) = last
+            .dir
+            .as_deref()
+            .filter(|_| last.number > state.dir_moved)?;
+        let ttl = self
+            .ttl_in(&state)
+            .checked_sub(arrived.elapsed())
+            .filter(|left| !left.is_zero())?;
+        Some(Found {
+            attr: attr.clone(),
+            ttl,
+        })
     }
 
     /// Notes a name that a rename on this mount has made. If another mount has replaced the file a moment before, the
@@ -249,7 +277,9 @@ impl Coherence {
         let mut state = self.state.lock();
         // Without a lease names are cached only briefly.
         if state.leased_until.is_some() {
-            state.settling_entries.push_back((Instant::now(), vec![(dir, name.to_vec())]));
+            state
+                .settling_entries
+                .push_back((Instant::now(), vec![(dir, name.to_vec())]));
         }
     }
 
@@ -294,8 +324,14 @@ impl Coherence {
     /// Drops attributes a second time if others changed them some time before `now`.
     pub(crate) fn forget_again(&self, now: Instant) {
         let mut state = self.state.lock();
-        let due = state.settling.partition_point(|(at, _)| now.saturating_duration_since(*at) >= SETTLE_TIME);
-        let due: Vec<InodeId> = state.settling.drain(..due).flat_map(|(_, inodes)| inodes).collect();
+        let due = state
+            .settling
+            .partition_point(|(at, _)| now.saturating_duration_since(*at) >= SETTLE_TIME);
+        let due: Vec<InodeId> = state
+            .settling
+            .drain(..due)
+            .flat_map(|(_, inodes)| inodes)
+            .collect();
         drop(state);
         self.forget_attrs(&due);
     }
@@ -305,8 +341,14 @@ impl Coherence {
     pub(crate) fn with_settling(&self, mut entries: Vec<Entry>, now: Instant) -> Vec<Entry> {
         let mut state = self.state.lock();
         state.names_changed(&entries);
-        let due = state.settling_entries.partition_point(|(at, _)| now.saturating_duration_since(*at) >= SETTLE_TIME);
-        let again: Vec<Entry> = state.settling_entries.drain(..due).flat_map(|(_, entries)| entries).collect();
+        let due = state
+            .settling_entries
+            .partition_point(|(at, _)| now.saturating_duration_since(*at) >= SETTLE_TIME);
+        let again: Vec<Entry> = state
+            .settling_entries
+            .drain(..due)
+            .flat_map(|(_, entries)| entries)
+            .collect();
         if !entries.is_empty() {
             state.settling_entries.push_back((now, entries.clone()));
         }
@@ -323,7 +365,8 @@ impl Coherence {
     /// Waits until the kernel has dropped all names and attributes that others had changed before this call. Without a
     /// lease nobody reports changes, and this returns at once.
     pub(crate) async fn catch_up(&self) {
-        let (now, mut as_of) = (Instant::now(), self.as_of.subscribe());
+        let now = Instant::now();
+        let mut as_of = self.as_of.subscribe();
         self.urge.notify_one();
         let is_enough = |as_of: &Option<Instant>| as_of.is_none_or(|as_of| as_of >= now);
         // If there is no report until then, the lease ends, and the kernel drops everything.
@@ -403,7 +446,10 @@ impl Coherence {
 
     /// Whether changes made through this mount must be reported too.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.state.lock().doubt_until.is_some_and(|until| Instant::now() < until)
+        self.state
+            .lock()
+            .doubt_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// State of the lease for the status report.
@@ -418,12 +464,18 @@ impl Coherence {
 
     /// Whether a lease is possible: the kernel can drop all names at once, and the bound is long enough.
     pub(crate) fn can_lease(&self) -> bool {
-        self.bound >= BOUND_MIN && self.kernel.get().is_some_and(|kernel| kernel.forget_all_entries())
+        self.bound >= BOUND_MIN
+            && self
+                .kernel
+                .get()
+                .is_some_and(|kernel| kernel.forget_all_entries())
     }
 
     /// Makes the kernel drop names, and the listings of their directories. May block.
     pub(crate) fn forget_entries(&self, entries: &[Entry]) {
-        let Some(kernel) = self.kernel.get() else { return };
+        let Some(kernel) = self.kernel.get() else {
+            return;
+        };
         let mut last = None;
         for (parent, name) in entries {
             if last.replace(*parent) != Some(*parent) {
@@ -435,12 +487,18 @@ impl Coherence {
 }
 
 fn is_leased(state: &State) -> bool {
-    state.leased_until.is_some_and(|until| Instant::now() < until)
+    state
+        .leased_until
+        .is_some_and(|until| Instant::now() < until)
 }
 
 impl State {
     fn has_changed(&self, mark: Mark, inodes: &[InodeId]) -> bool {
-        let changed = |ino| self.recent.peek(ino).is_some_and(|last| last.number > mark.0);
+        let changed = |ino| {
+            self.recent
+                .peek(ino)
+                .is_some_and(|last| last.number > mark.0)
+        };
         self.dropped > mark.0 || inodes.iter().any(changed)
     }
 
@@ -465,13 +523,24 @@ impl State {
 
     fn changed(&mut self, ino: InodeId) {
         self.count += 1;
-        self.note(ino, Last { number: self.count, untold: self.count, dir: None });
+        self.note(
+            ino,
+            Last {
+                number: self.count,
+                untold: self.count,
+                dir: None,
+            },
+        );
     }
 
     fn dir_changed(&mut self, asked: Option<Mark>, attr: Attr) {
         let ino = attr.ino;
         let (number, untold, known) = match self.recent.pop(&ino) {
-            Some(Last { number, untold, dir }) => (number, untold, dir),
+            Some(Last {
+                number,
+                untold,
+                dir,
+            }) => (number, untold, dir),
             None => (0, self.dropped, None),
         };
         let untold = untold.max(self.dir_moved);
@@ -481,7 +550,14 @@ impl State {
             Some(_) | None => Box::new((attr, Instant::now())),
         };
         self.count += 1;
-        self.note(ino, Last { number: self.count, untold, dir: Some(dir) });
+        self.note(
+            ino,
+            Last {
+                number: self.count,
+                untold,
+                dir: Some(dir),
+            },
+        );
     }
 
     fn note(&mut self, ino: InodeId, last: Last) {
@@ -521,7 +597,9 @@ pub(super) mod tests {
             self.0.lock().last().is_some_and(|call| call == "built on")
         }
         fn forget_entry(&self, parent: InodeId, name: &[u8]) {
-            self.0.lock().push(format!("entry {parent} {}", name.escape_ascii()));
+            self.0
+                .lock()
+                .push(format!("entry {parent} {}", name.escape_ascii()));
         }
         fn forget_all_entries(&self) -> bool {
             self.0.lock().push("all".into());
@@ -530,7 +608,8 @@ pub(super) mod tests {
     }
 
     fn leased() -> (Coherence, FakeKernel) {
-        let (coherence, kernel) = (Coherence::new(BOUND), FakeKernel::default());
+        let coherence = Coherence::new(BOUND);
+        let kernel = FakeKernel::default();
         coherence.connect(Box::new(kernel.clone()));
         coherence.renew(Instant::now());
         (coherence, kernel)
@@ -540,14 +619,27 @@ pub(super) mod tests {
     fn things_are_kept_for_long_only_under_a_lease() {
         let coherence = Coherence::new(BOUND);
         let mark = coherence.mark();
-        assert_eq!((coherence.ttl(mark, &[A]), coherence.negative_ttl()), (BOUND, None));
+        assert_eq!(
+            (coherence.ttl(mark, &[A]), coherence.negative_ttl()),
+            (BOUND, None)
+        );
         assert!(coherence.renew(Instant::now()));
-        assert_eq!((coherence.ttl(mark, &[A]), coherence.entry_ttl()), (LEASED_TTL, LEASED_TTL));
+        assert_eq!(
+            (coherence.ttl(mark, &[A]), coherence.entry_ttl()),
+            (LEASED_TTL, LEASED_TTL)
+        );
         assert_eq!(coherence.negative_ttl(), Some(LEASED_TTL));
         assert!(!coherence.renew(Instant::now()), "it goes on");
         // An answer that took long to arrive.
-        coherence.renew(Instant::now().checked_sub(2 * BOUND).expect("the clock has run for a while"));
-        assert_eq!((coherence.ttl(mark, &[A]), coherence.negative_ttl()), (BOUND, None));
+        coherence.renew(
+            Instant::now()
+                .checked_sub(2 * BOUND)
+                .expect("the clock has run for a while"),
+        );
+        assert_eq!(
+            (coherence.ttl(mark, &[A]), coherence.negative_ttl()),
+            (BOUND, None)
+        );
     }
 
     #[test]
@@ -555,7 +647,10 @@ pub(super) mod tests {
         let (coherence, kernel) = leased();
         kernel.0.lock().push("built on".into());
         assert!(!coherence.renew(Instant::now()));
-        assert_eq!((coherence.entry_ttl(), coherence.lease_state()), (BOUND, LeaseState::Off));
+        assert_eq!(
+            (coherence.entry_ttl(), coherence.lease_state()),
+            (BOUND, LeaseState::Off)
+        );
         kernel.0.lock().clear();
         coherence.renew(Instant::now());
         assert_eq!(coherence.entry_ttl(), LEASED_TTL);
@@ -568,10 +663,18 @@ pub(super) mod tests {
         coherence.attrs_changed(&[A]);
         assert_eq!(coherence.ttl(old, &[B, A]), Duration::ZERO);
         assert_eq!(coherence.ttl(old, &[B]), LEASED_TTL);
-        assert_eq!(coherence.ttl(coherence.mark(), &[A]), LEASED_TTL, "asked for afterwards");
+        assert_eq!(
+            coherence.ttl(coherence.mark(), &[A]),
+            LEASED_TTL,
+            "asked for afterwards"
+        );
         coherence.changed_here(B);
         assert_eq!(coherence.ttl(old, &[B]), Duration::ZERO);
-        assert_eq!(*kernel.0.lock(), ["attr 10"], "the kernel knows what its own programs do");
+        assert_eq!(
+            *kernel.0.lock(),
+            ["attr 10"],
+            "the kernel knows what its own programs do"
+        );
     }
 
     #[test]
@@ -583,27 +686,56 @@ pub(super) mod tests {
         assert_eq!(kernel.0.lock().len(), 2, "not yet");
         coherence.forget_again(begun + 10 * SETTLE_TIME);
         coherence.forget_again(begun + 20 * SETTLE_TIME);
-        assert_eq!(*kernel.0.lock(), ["attr 10", "attr 11", "attr 10", "attr 11"]);
+        assert_eq!(
+            *kernel.0.lock(),
+            ["attr 10", "attr 11", "attr 10", "attr 11"]
+        );
     }
 
     #[test]
     fn names_are_forgotten_once_more_a_moment_later() {
         let (coherence, _) = leased();
-        let (begun, entry) = (Instant::now(), |name: &str| (A, name.as_bytes().to_vec()));
+        let begun = Instant::now();
+        let entry = |name: &str| (A, name.as_bytes().to_vec());
         let mark = coherence.mark();
-        assert_eq!(coherence.with_settling(vec![entry("x")], begun), [entry("x")]);
+        assert_eq!(
+            coherence.with_settling(vec![entry("x")], begun),
+            [entry("x")]
+        );
         let has_changed = |mark, name: &str| coherence.has_name_changed(mark, A, name.as_bytes());
-        assert!(has_changed(mark, "x") && !has_changed(mark, "y") && !has_changed(coherence.mark(), "x"));
-        assert_eq!(coherence.with_settling(vec![entry("y")], begun + SETTLE_TIME / 2), [entry("y")]);
-        assert_eq!(coherence.with_settling(vec![], begun + SETTLE_TIME), [entry("x")]);
-        assert_eq!(coherence.with_settling(vec![entry("z")], begun + 2 * SETTLE_TIME), [entry("z"), entry("y")]);
+        assert!(
+            has_changed(mark, "x")
+                && !has_changed(mark, "y")
+                && !has_changed(coherence.mark(), "x")
+        );
+        assert_eq!(
+            coherence.with_settling(vec![entry("y")], begun + SETTLE_TIME / 2),
+            [entry("y")]
+        );
+        assert_eq!(
+            coherence.with_settling(vec![], begun + SETTLE_TIME),
+            [entry("x")]
+        );
+        assert_eq!(
+            coherence.with_settling(vec![entry("z")], begun + 2 * SETTLE_TIME),
+            [entry("z"), entry("y")]
+        );
     }
 
     #[test]
     fn names_are_forgotten_with_the_listings_of_their_directories() {
         let (coherence, kernel) = leased();
         coherence.forget_entries(&[(A, b"x".to_vec()), (A, b"y".to_vec()), (B, b"x".to_vec())]);
-        assert_eq!(*kernel.0.lock(), ["listing 10", "entry 10 x", "entry 10 y", "listing 11", "entry 11 x"]);
+        assert_eq!(
+            *kernel.0.lock(),
+            [
+                "listing 10",
+                "entry 10 x",
+                "entry 10 y",
+                "listing 11",
+                "entry 11 x"
+            ]
+        );
     }
 
     #[test]
@@ -619,10 +751,20 @@ pub(super) mod tests {
     fn a_lost_lease_forgets_everything_once() {
         let (coherence, kernel) = leased();
         let old = coherence.mark();
-        let reached = Reached { files: vec![A], dirs: vec![B] };
+        let reached = Reached {
+            files: vec![A],
+            dirs: vec![B],
+        };
         assert!(coherence.lose(&reached));
-        assert_eq!(*kernel.0.lock(), ["all", "attr 10", "attr 11", "listing 11"]);
-        assert_eq!(coherence.ttl(old, &[B]), Duration::ZERO, "it may have changed unheard");
+        assert_eq!(
+            *kernel.0.lock(),
+            ["all", "attr 10", "attr 11", "listing 11"]
+        );
+        assert_eq!(
+            coherence.ttl(old, &[B]),
+            Duration::ZERO,
+            "it may have changed unheard"
+        );
         assert_eq!(coherence.ttl(coherence.mark(), &[B]), BOUND);
         assert!(matches!(coherence.lease_state(), LeaseState::Lost(Some(_))));
         assert!(!coherence.lose(&reached));
@@ -641,7 +783,12 @@ pub(super) mod tests {
         };
         let before = Instant::now();
         tokio::join!(coherence.catch_up(), report);
-        assert!(coherence.as_of.borrow().is_some_and(|as_of| as_of >= before));
+        assert!(
+            coherence
+                .as_of
+                .borrow()
+                .is_some_and(|as_of| as_of >= before)
+        );
         let report = async {
             coherence.urged().await;
             coherence.lose(&Reached::default());
@@ -655,16 +802,29 @@ pub(super) mod tests {
         let (coherence, kernel) = leased();
         let old = coherence.mark();
         assert!(!coherence.is_in_doubt());
-        coherence.doubt(&Reached { files: vec![A], dirs: vec![] });
+        coherence.doubt(&Reached {
+            files: vec![A],
+            dirs: vec![],
+        });
         assert_eq!(*kernel.0.lock(), ["all", "attr 10"]);
         assert!(coherence.is_in_doubt());
         assert_eq!(coherence.ttl(old, &[B]), Duration::ZERO);
-        assert_eq!((coherence.ttl(coherence.mark(), &[B]), coherence.lease_state()), (LEASED_TTL, LeaseState::Leased));
+        assert_eq!(
+            (
+                coherence.ttl(coherence.mark(), &[B]),
+                coherence.lease_state()
+            ),
+            (LEASED_TTL, LeaseState::Leased)
+        );
     }
 
     #[test]
     fn without_a_cache_or_with_a_very_short_one_there_is_no_lease() {
-        for bound in [Duration::ZERO, Duration::from_millis(1), Duration::from_millis(399)] {
+        for bound in [
+            Duration::ZERO,
+            Duration::from_millis(1),
+            Duration::from_millis(399),
+        ] {
             let coherence = Coherence::new(bound);
             coherence.connect(Box::new(FakeKernel::default()));
             assert!(!coherence.can_lease(), "{bound:?}");

@@ -15,7 +15,11 @@ use super::{
 };
 
 /// Time limit of a question to the cluster.
-const DEADLINE: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(2) };
+const DEADLINE: Duration = if cfg!(test) {
+    Duration::from_millis(100)
+} else {
+    Duration::from_secs(2)
+};
 /// Time limit if the cluster did not answer recently, because `df` asks several times.
 const DEADLINE_AWAY: Duration = Duration::from_millis(50);
 /// How long a question without an answer counts as recent.
@@ -33,10 +37,17 @@ pub(super) struct Df {
 impl Df {
     /// Waits for an answer of the cluster, but only for a short time.
     async fn ask<T>(&self, question: impl Future<Output = T>) -> Option<T> {
-        let is_away = self.unanswered_at.lock().is_some_and(|at| at.elapsed() < AWAY_TIME);
+        let is_away = self
+            .unanswered_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < AWAY_TIME);
         let patience = if is_away { DEADLINE_AWAY } else { DEADLINE };
         let answer = tokio::time::timeout(patience, question).await.ok();
-        *self.unanswered_at.lock() = if answer.is_some() { None } else { Some(Instant::now()) };
+        *self.unanswered_at.lock() = if answer.is_some() {
+            None
+        } else {
+            Some(Instant::now())
+        };
         answer
     }
 }
@@ -50,7 +61,12 @@ impl<B: Backend> Fs<B> {
             None => asked.await,
             Some(known) => match self.df.ask(asked).await {
                 Some(outcome) => outcome,
-                None => return Ok(Found { attr: known, ttl: Duration::ZERO }),
+                None => {
+                    return Ok(Found {
+                        attr: known,
+                        ttl: Duration::ZERO,
+                    });
+                }
             },
         };
         let attr = outcome?;
@@ -62,7 +78,10 @@ impl<B: Backend> Fs<B> {
     pub(super) fn know_root(&self, attr: &Attr) {
         let (known, recorded) = &mut *self.df.root.lock();
         if known.as_ref() != Some(attr) {
-            let record = HandoverRecord::Root { ino: attr.ino, last: LastAttr::of(attr) };
+            let record = HandoverRecord::Root {
+                ino: attr.ino,
+                last: LastAttr::of(attr),
+            };
             self.handover_log.keep(recorded, record);
             *known = Some(attr.clone());
         }
@@ -80,7 +99,8 @@ impl<B: Backend> Fs<B> {
             Some(Ok(space)) => {
                 let (known, recorded) = &mut *self.df.space.lock();
                 if *known != space {
-                    self.handover_log.keep(recorded, HandoverRecord::Space(space));
+                    self.handover_log
+                        .keep(recorded, HandoverRecord::Space(space));
                     *known = space;
                 }
                 space

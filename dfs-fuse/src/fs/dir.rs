@@ -118,7 +118,9 @@ impl<B: Backend> Fs<B> {
     pub(crate) fn opendir(&self, ino: InodeId) -> Result<(u64, Listing), Error> {
         let mark = self.coherence.mark();
         let handle = self.dirs.number();
-        let _recorded = self.handover_log.add(HandoverRecord::Directory { handle, ino })?;
+        let _recorded = self
+            .handover_log
+            .add(HandoverRecord::Directory { handle, ino })?;
         // Held until the end: of two calls at the same time, only one may find the directory unused.
         let mut listed = self.listed.lock();
         let is_alone = !self.dirs.map(DirStream::ino).contains(&ino);
@@ -133,9 +135,22 @@ impl<B: Backend> Fs<B> {
             }
         };
         let order = known.map(|(_, order)| order).unwrap_or_default();
-        let cursor = Mutex::new(Cursor { order, is_partial: listing == Listing::Keep, ..Cursor::default() });
+        let cursor = Mutex::new(Cursor {
+            order,
+            is_partial: listing == Listing::Keep,
+            ..Cursor::default()
+        });
         let is_cached = listing != Listing::Bypass;
-        self.dirs.insert(handle, DirStream { ino, handle, is_cached, cursor, _recorded });
+        self.dirs.insert(
+            handle,
+            DirStream {
+                ino,
+                handle,
+                is_cached,
+                cursor,
+                _recorded,
+            },
+        );
         Ok((handle, listing))
     }
 
@@ -150,9 +165,27 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Continues with a directory that the previous process had open, and with the names it has listed.
-    pub(super) fn inherit_dir(&self, (ino, handle): (InodeId, u64), order: Order, _recorded: HandoverEntry) {
-        let cursor = Mutex::new(Cursor { order: Arc::new(order), is_partial: true, ..Cursor::default() });
-        self.dirs.insert(handle, DirStream { ino, handle, is_cached: false, cursor, _recorded });
+    pub(super) fn inherit_dir(
+        &self,
+        (ino, handle): (InodeId, u64),
+        order: Order,
+        _recorded: HandoverEntry,
+    ) {
+        let cursor = Mutex::new(Cursor {
+            order: Arc::new(order),
+            is_partial: true,
+            ..Cursor::default()
+        });
+        self.dirs.insert(
+            handle,
+            DirStream {
+                ino,
+                handle,
+                is_cached: false,
+                cursor,
+                _recorded,
+            },
+        );
     }
 
     /// Records the names of all open listings for the next process, for as long as the returned entries exist. No
@@ -160,7 +193,8 @@ impl<B: Backend> Fs<B> {
     pub(crate) async fn record_listings(&self) -> Result<Vec<HandoverEntry>, Error> {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
-            let (handle, order) = (stream.handle, Arc::clone(&stream.cursor.lock().await.order));
+            let handle = stream.handle;
+            let order = Arc::clone(&stream.cursor.lock().await.order);
             for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
                 let mut text = [0; NAMES_BYTES];
                 text[..names.len()].copy_from_slice(names);
@@ -193,19 +227,42 @@ impl<B: Backend> Fs<B> {
             // rewinddir(3) shows the current content of the directory.
             *cursor = Cursor::default();
         }
-        self.go_to(stream.ino, &mut cursor, offset.saturating_sub(2), with_attrs).await?;
+        self.go_to(
+            stream.ino,
+            &mut cursor,
+            offset.saturating_sub(2),
+            with_attrs,
+        )
+        .await?;
         // The parent of the mount's root is not visible.
-        let parent = cursor.parent.filter(|_| stream.ino != self.options.root).unwrap_or(stream.ino);
+        let parent = cursor
+            .parent
+            .filter(|_| stream.ino != self.options.root)
+            .unwrap_or(stream.ino);
         for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
-            let attr = with_attrs.then(|| Found { attr: directory(ino), ttl: Duration::ZERO });
-            if offset <= at && sink(Entry { name, ino, kind: FileKind::Directory, next: at + 1, attr }) {
+            let attr = with_attrs.then(|| Found {
+                attr: directory(ino),
+                ttl: Duration::ZERO,
+            });
+            if offset <= at
+                && sink(Entry {
+                    name,
+                    ino,
+                    kind: FileKind::Directory,
+                    next: at + 1,
+                    attr,
+                })
+            {
                 return Ok(());
             }
         }
         let mut index = offset.saturating_sub(2);
         loop {
-            self.go_to(stream.ino, &mut cursor, index, with_attrs).await?;
-            let Some(page) = cursor.page.as_ref().filter(|page| page.holds(index)) else { return Ok(()) };
+            self.go_to(stream.ino, &mut cursor, index, with_attrs)
+                .await?;
+            let Some(page) = cursor.page.as_ref().filter(|page| page.holds(index)) else {
+                return Ok(());
+            };
             let at = usize::try_from(index - page.first).expect("pages are small");
             let mut given = at;
             let mut is_full = false;
@@ -216,8 +273,18 @@ impl<B: Backend> Fs<B> {
                     self.make_way(attr).await;
                 }
                 let attr = attr.map(|attr| self.listed(page.mark, stream.ino, attr));
-                let next = if page.is_last && index == page.end() { END } else { index + 2 };
-                let entry = Entry { name: &entry.name, ino: entry.ino, kind: entry.kind, next, attr };
+                let next = if page.is_last && index == page.end() {
+                    END
+                } else {
+                    index + 2
+                };
+                let entry = Entry {
+                    name: &entry.name,
+                    ino: entry.ino,
+                    kind: entry.kind,
+                    next,
+                    attr,
+                };
                 is_full = sink(entry);
                 if is_full {
                     break;
@@ -239,12 +306,22 @@ impl<B: Backend> Fs<B> {
         // A file left behind by a failed creation may disappear, so it is not cached.
         let is_doubtful = self.is_left_behind(&attr);
         let mut found = self.found(mark, attr);
-        found.ttl = if is_doubtful { Duration::ZERO } else { found.ttl.min(self.coherence.ttl(mark, &[dir])) };
+        found.ttl = if is_doubtful {
+            Duration::ZERO
+        } else {
+            found.ttl.min(self.coherence.ttl(mark, &[dir]))
+        };
         found
     }
 
     /// Makes the page with entry `index` the current one, or the last page if there is no such entry.
-    async fn go_to(&self, ino: InodeId, cursor: &mut Cursor, index: u64, with_attrs: bool) -> Result<(), Error> {
+    async fn go_to(
+        &self,
+        ino: InodeId,
+        cursor: &mut Cursor,
+        index: u64,
+        with_attrs: bool,
+    ) -> Result<(), Error> {
         loop {
             let fits = |page: &Page| page.with_attrs || !with_attrs;
             if let Some(page) = &cursor.page
@@ -252,19 +329,32 @@ impl<B: Backend> Fs<B> {
             {
                 return Ok(());
             }
-            if cursor.other.as_ref().is_some_and(|page| page.holds(index) && fits(page)) {
+            if cursor
+                .other
+                .as_ref()
+                .is_some_and(|page| page.holds(index) && fits(page))
+            {
                 std::mem::swap(&mut cursor.page, &mut cursor.other);
                 cursor.ahead = None;
                 continue;
             }
             // The next page, an earlier one, or the same entries again with attributes. After seekdir(3) to an offset that
             // was never listed, or not since an earlier one was listed again, the pages before it come first.
-            let first = if cursor.is_partial { index } else { index.min(cursor.order.end()) };
+            let first = if cursor.is_partial {
+                index
+            } else {
+                index.min(cursor.order.end())
+            };
             let (first, after) = match cursor.order.before(first) {
                 Some(after) => (first, after.to_vec()),
                 // The older names of a very long listing are forgotten.
                 None if !cursor.is_partial => (0, Vec::new()),
-                None => return Err(Error::refused(libc::EIO, "the next entry is unknown: list it again")),
+                None => {
+                    return Err(Error::refused(
+                        libc::EIO,
+                        "the next entry is unknown: list it again",
+                    ));
+                }
             };
             self.fetch(ino, cursor, first, after, with_attrs).await?;
             cursor.is_partial = false;
@@ -282,31 +372,63 @@ impl<B: Backend> Fs<B> {
         after: Vec<u8>,
         with_attrs: bool,
     ) -> Result<(), Error> {
-        let ahead = cursor.ahead.take().filter(|ahead| ahead.after == after && (ahead.with_attrs || !with_attrs));
+        let ahead = cursor
+            .ahead
+            .take()
+            .filter(|ahead| ahead.after == after && (ahead.with_attrs || !with_attrs));
         let with_attrs = with_attrs || self.wants_seen(first);
         let (page, with_attrs, mark) = match ahead {
-            Some(Ahead { task, with_attrs, mark, .. }) => {
-                let page = task.await.map_err(|_| Error::refused(libc::EIO, "the read-ahead task ended early"))?;
+            Some(Ahead {
+                task,
+                with_attrs,
+                mark,
+                ..
+            }) => {
+                let page = task
+                    .await
+                    .map_err(|_| Error::refused(libc::EIO, "the read-ahead task ended early"))?;
                 (page?, with_attrs, mark)
             }
             None => {
                 let mark = self.coherence.mark();
-                (self.backend.readdir(ino, &after, PAGE_ENTRIES, with_attrs).await?, with_attrs, mark)
+                (
+                    self.backend
+                        .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
+                        .await?,
+                    with_attrs,
+                    mark,
+                )
             }
         };
         cursor.parent = Some(page.parent);
         let last = page.entries.last().map(|entry| entry.name.clone());
         if let (false, Some(after)) = (page.end, last.clone()) {
-            let (backend, name, mark) = (Arc::clone(&self.backend), after.clone(), self.coherence.mark());
-            let task = tokio::spawn(async move { backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await });
-            cursor.ahead = Some(Ahead { after, with_attrs, mark, task: AbortOnDropHandle::new(task) });
+            let backend = Arc::clone(&self.backend);
+            let name = after.clone();
+            let mark = self.coherence.mark();
+            let task =
+                tokio::spawn(
+                    async move { backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await },
+                );
+            cursor.ahead = Some(Ahead {
+                after,
+                with_attrs,
+                mark,
+                task: AbortOnDropHandle::new(task),
+            });
         }
         // After an empty page that is not the last one, the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
         let entries = self.with_pending(ino, &after, upto.as_deref(), page.entries);
         Arc::make_mut(&mut cursor.order).go_on(first, &after, &entries);
-        let before = cursor.page.replace(Page { first, entries, is_last, with_attrs, mark });
+        let before = cursor.page.replace(Page {
+            first,
+            entries,
+            is_last,
+            with_attrs,
+            mark,
+        });
         // From `first` on, the entries may have other numbers now.
         cursor.other = before.filter(|page| page.end() <= first);
         Ok(())
@@ -323,7 +445,15 @@ impl<B: Backend> Fs<B> {
         for (name, ino) in self.pending.lock().between(ino, after, upto) {
             if let Err(at) = entries.binary_search_by(|entry| entry.name.as_slice().cmp(&name)) {
                 let attr = self.inodes.get(ino).and_then(|inode| inode.last_attr());
-                entries.insert(at, DirEntry { name, ino, kind: FileKind::File, attr });
+                entries.insert(
+                    at,
+                    DirEntry {
+                        name,
+                        ino,
+                        kind: FileKind::File,
+                        attr,
+                    },
+                );
             }
         }
         entries

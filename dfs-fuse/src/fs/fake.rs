@@ -7,10 +7,12 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, Created, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode, RenameFlags, Seek, StatFs,
+    ClusterClock, Created, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode, RenameFlags,
+    Seek, StatFs,
 };
 use dfs_common::{
-    Attr, ErrorCode, FileId, FileKind, InodeId, Layout, SessionId, SetAttr, clock::boot_now_ns, lock::Lock,
+    Attr, ErrorCode, FileId, FileKind, InodeId, Layout, SessionId, SetAttr, clock::boot_now_ns,
+    lock::Lock,
 };
 use dfs_proto::convert::NodeAddress;
 use parking_lot::Mutex;
@@ -74,8 +76,18 @@ struct Node {
 impl Node {
     fn read(&self, cluster: &FakeCluster, file_id: FileId) -> FakeReader {
         let size = self.content.len() as u64;
-        let layout = Layout::Replicated { file_id, size, chunk_size: 1 << 22, chunks: Vec::new() };
-        FakeReader { cluster: cluster.clone(), attr: self.attr.clone(), layout, content: Arc::clone(&self.content) }
+        let layout = Layout::Replicated {
+            file_id,
+            size,
+            chunk_size: 1 << 22,
+            chunks: Vec::new(),
+        };
+        FakeReader {
+            cluster: cluster.clone(),
+            attr: self.attr.clone(),
+            layout,
+            content: Arc::clone(&self.content),
+        }
     }
 }
 
@@ -83,14 +95,17 @@ impl World {
     /// The time of a change, which its answer tells. The cluster's clock is decades behind that of this machine.
     fn tick(&mut self) -> i64 {
         let asked_ns = boot_now_ns();
-        self.clock_ns = i64::try_from(asked_ns).expect("small").max(self.clock_ns + 1);
+        self.clock_ns = i64::try_from(asked_ns)
+            .expect("small")
+            .max(self.clock_ns + 1);
         self.clock.learn(asked_ns, self.clock_ns);
         self.clock_ns
     }
 
     /// Attributes of the directory.
     fn dir(&self) -> Attr {
-        let (mtime_ns, generation) = (self.dir_changes.into(), self.dir_changes.into());
+        let mtime_ns = self.dir_changes.into();
+        let generation = self.dir_changes.into();
         Attr {
             atime_ns: 0,
             mtime_ns,
@@ -129,7 +144,12 @@ impl World {
             generation: 0,
             file_id: None,
         };
-        let node = Node { attr: attr.clone(), content: Arc::default(), xattrs: BTreeMap::new(), is_listed };
+        let node = Node {
+            attr: attr.clone(),
+            content: Arc::default(),
+            xattrs: BTreeMap::new(),
+            is_listed,
+        };
         self.nodes.insert(attr.ino, node);
         attr
     }
@@ -148,7 +168,9 @@ impl FakeCluster {
     /// Published content of a file; `None` if there is none.
     pub(super) fn content(&self, name: &str) -> Option<Vec<u8>> {
         let world = self.0.lock();
-        let ino = world.names.get(&(InodeId::ROOT, name.as_bytes().to_vec()))?;
+        let ino = world
+            .names
+            .get(&(InodeId::ROOT, name.as_bytes().to_vec()))?;
         let node = &world.nodes[ino];
         node.is_listed.then(|| node.content.to_vec())
     }
@@ -205,7 +227,9 @@ impl FakeCluster {
 
     fn answers_read(&self) -> bool {
         let mut world = self.0.lock();
-        let Some(left) = &mut world.reads_left else { return true };
+        let Some(left) = &mut world.reads_left else {
+            return true;
+        };
         let answers = *left > 0;
         *left = left.saturating_sub(1);
         answers
@@ -280,7 +304,11 @@ pub(super) struct FakeReader {
 fn slice(content: &[u8], offset: u64, len: usize) -> Vec<Bytes> {
     let start = usize::try_from(offset).expect("small").min(content.len());
     let end = (start + len).min(content.len());
-    if start == end { Vec::new() } else { vec![Bytes::copy_from_slice(&content[start..end])] }
+    if start == end {
+        Vec::new()
+    } else {
+        vec![Bytes::copy_from_slice(&content[start..end])]
+    }
 }
 
 impl VersionReader for FakeReader {
@@ -332,7 +360,15 @@ struct WriterState {
 
 impl WriterState {
     fn new(attr: Attr, content: Vec<u8>, dirty: bool) -> Self {
-        Self { content, dirty, attr, ended: false, failure: None, unanswered: Vec::new(), dir: None }
+        Self {
+            content,
+            dirty,
+            attr,
+            ended: false,
+            failure: None,
+            unanswered: Vec::new(),
+            dir: None,
+        }
     }
 }
 
@@ -357,9 +393,20 @@ impl FakeWriter {
         }
         let now = world.tick();
         // A removed file lives on while somebody writes it.
-        let removed = || world.old.iter().rev().find(|node| node.attr.ino == self.ino && !state.ended);
+        let removed = || {
+            world
+                .old
+                .iter()
+                .rev()
+                .find(|node| node.attr.ino == self.ino && !state.ended)
+        };
         let is_removed = !world.nodes.contains_key(&self.ino);
-        let mut node = world.nodes.get(&self.ino).or_else(removed).ok_or_else(|| not_found("inode"))?.clone();
+        let mut node = world
+            .nodes
+            .get(&self.ino)
+            .or_else(removed)
+            .ok_or_else(|| not_found("inode"))?
+            .clone();
         world.old.push(node.clone());
         node.content = Arc::new(state.content.clone());
         node.attr.size = state.content.len() as u64;
@@ -390,16 +437,31 @@ impl FakeWriter {
 impl VersionWriter for FakeWriter {
     type Reader = FakeReader;
 
-    async fn share_from(&self, from: &FakeReader, from_offset: u64, offset: u64, len: u64) -> Outcome<u64> {
+    async fn share_from(
+        &self,
+        from: &FakeReader,
+        from_offset: u64,
+        offset: u64,
+        len: u64,
+    ) -> Outcome<u64> {
         self.cluster.note("share");
         let whole = len - len % self.chunk_size();
-        let bytes = slice(&from.content, from_offset, usize::try_from(whole).expect("small")).concat();
+        let bytes = slice(
+            &from.content,
+            from_offset,
+            usize::try_from(whole).expect("small"),
+        )
+        .concat();
         self.write_at(offset, &bytes).await?;
         Ok(bytes.len() as u64)
     }
     async fn zero_range(&self, offset: u64, len: u64) -> Outcome<()> {
         let end = offset.saturating_add(len).min(self.size());
-        self.write_at(offset, &vec![0; usize::try_from(end.saturating_sub(offset)).expect("small")]).await
+        self.write_at(
+            offset,
+            &vec![0; usize::try_from(end.saturating_sub(offset)).expect("small")],
+        )
+        .await
     }
     async fn seek(&self, offset: u64, what: Seek) -> Outcome<Option<u64>> {
         Ok(seek(self.size(), offset, what))
@@ -407,8 +469,8 @@ impl VersionWriter for FakeWriter {
     async fn write_at(&self, offset: u64, data: &[u8]) -> Outcome<()> {
         self.check()?;
         let mut state = self.state.lock();
-        let (start, end) =
-            (usize::try_from(offset).expect("small"), usize::try_from(offset).expect("small") + data.len());
+        let start = usize::try_from(offset).expect("small");
+        let end = usize::try_from(offset).expect("small") + data.len();
         if state.content.len() < end {
             state.content.resize(end, 0);
         }
@@ -432,7 +494,9 @@ impl VersionWriter for FakeWriter {
     async fn truncate(&self, size: u64) -> Outcome<()> {
         self.check()?;
         let mut state = self.state.lock();
-        state.content.resize(usize::try_from(size).expect("small"), 0);
+        state
+            .content
+            .resize(usize::try_from(size).expect("small"), 0);
         state.dirty = true;
         Ok(())
     }
@@ -449,7 +513,10 @@ impl VersionWriter for FakeWriter {
         self.state.lock().dir.take()
     }
     fn spoil(&self, why: &str) {
-        self.state.lock().failure.get_or_insert_with(|| Error::new(ErrorCode::Io, why));
+        self.state
+            .lock()
+            .failure
+            .get_or_insert_with(|| Error::new(ErrorCode::Io, why));
     }
     fn is_dirty(&self) -> bool {
         self.state.lock().dirty
@@ -496,7 +563,8 @@ impl VersionWriter for FakeWriter {
             let before = self.attr().await;
             let made = self.commit(set)?.file_id;
             let mut state = self.state.lock();
-            (state.attr, state.dirty) = (before, true);
+            state.attr = before;
+            state.dirty = true;
             state.unanswered.extend(made);
             return Err(Error::new(ErrorCode::TimedOut, "no answer"));
         }
@@ -533,8 +601,14 @@ impl Backend for FakeCluster {
 
     async fn open_version(&self, version: FileId, _last: Attr) -> Outcome<FakeReader> {
         let world = self.0.lock();
-        let node = world.nodes.values().chain(&world.old).find(|node| node.attr.file_id == Some(version));
-        Ok(node.ok_or_else(|| not_found("version"))?.read(self, version))
+        let node = world
+            .nodes
+            .values()
+            .chain(&world.old)
+            .find(|node| node.attr.file_id == Some(version));
+        Ok(node
+            .ok_or_else(|| not_found("version"))?
+            .read(self, version))
     }
     fn pin(&self, _version: FileId) {}
     fn clock(&self) -> Arc<ClusterClock> {
@@ -542,7 +616,12 @@ impl Backend for FakeCluster {
     }
 
     // Which locks exclude each other is tested in the metadata.
-    async fn take_lock(&self, ino: InodeId, request: LockRequest, _wait: bool) -> Outcome<Option<Lock>> {
+    async fn take_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        _wait: bool,
+    ) -> Outcome<Option<Lock>> {
         let mut world = self.0.lock();
         if let Some(code) = world.fail_locks {
             return Err(Error::new(code, "made to fail"));
@@ -566,7 +645,10 @@ impl Backend for FakeCluster {
     }
     fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         let world = self.0.lock();
-        world.locks.get(&(ino, request.owner)).is_some_and(|session| *session != world.session)
+        world
+            .locks
+            .get(&(ino, request.owner))
+            .is_some_and(|session| *session != world.session)
     }
 
     async fn lookup_published(&self, parent: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
@@ -574,7 +656,10 @@ impl Backend for FakeCluster {
     }
     async fn lookup(&self, parent: InodeId, name: &[u8]) -> Outcome<Attr> {
         let world = self.0.lock();
-        let ino = world.names.get(&(parent, name.to_vec())).ok_or_else(|| not_found("name"))?;
+        let ino = world
+            .names
+            .get(&(parent, name.to_vec()))
+            .ok_or_else(|| not_found("name"))?;
         Ok(world.nodes[ino].attr.clone())
     }
     async fn getattr(&self, ino: InodeId) -> Outcome<Attr> {
@@ -596,7 +681,13 @@ impl Backend for FakeCluster {
         attr.mtime_ns = change.mtime.map_or(attr.mtime_ns, |time| time.at(now_ns));
         Ok(attr.clone())
     }
-    async fn readdir(&self, ino: InodeId, after: &[u8], limit: u32, with_attrs: bool) -> Outcome<DirPage> {
+    async fn readdir(
+        &self,
+        ino: InodeId,
+        after: &[u8],
+        limit: u32,
+        with_attrs: bool,
+    ) -> Outcome<DirPage> {
         // Small pages, so that tests cover several of them.
         let limit = (limit as usize).min(3);
         let world = self.0.lock();
@@ -608,25 +699,50 @@ impl Backend for FakeCluster {
             })
             .map(|((_, name), ino)| {
                 let attr = &world.nodes[ino].attr;
-                DirEntry { name: name.clone(), ino: *ino, kind: attr.kind, attr: with_attrs.then(|| attr.clone()) }
+                DirEntry {
+                    name: name.clone(),
+                    ino: *ino,
+                    kind: attr.kind,
+                    attr: with_attrs.then(|| attr.clone()),
+                }
             })
             .collect();
         let end = entries.len() <= limit;
         entries.truncate(limit);
-        Ok(DirPage { entries, end, parent: ino })
+        Ok(DirPage {
+            entries,
+            end,
+            parent: ino,
+        })
     }
     async fn readlink(&self, _ino: InodeId) -> Outcome<Vec<u8>> {
         Err(not_found("link"))
     }
     async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Outcome<Vec<u8>> {
         let mut world = self.0.lock();
-        world.node(ino)?.xattrs.get(name).cloned().ok_or_else(|| Error::new(ErrorCode::NoAttribute, "none"))
+        world
+            .node(ino)?
+            .xattrs
+            .get(name)
+            .cloned()
+            .ok_or_else(|| Error::new(ErrorCode::NoAttribute, "none"))
     }
     async fn listxattr(&self, ino: InodeId) -> Outcome<Vec<Vec<u8>>> {
         Ok(self.0.lock().node(ino)?.xattrs.keys().cloned().collect())
     }
-    async fn setxattr(&self, ino: InodeId, name: &[u8], value: &[u8], _create: bool, _replace: bool) -> Outcome<()> {
-        self.0.lock().node(ino)?.xattrs.insert(name.to_vec(), value.to_vec());
+    async fn setxattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        _create: bool,
+        _replace: bool,
+    ) -> Outcome<()> {
+        self.0
+            .lock()
+            .node(ino)?
+            .xattrs
+            .insert(name.to_vec(), value.to_vec());
         Ok(())
     }
     async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Outcome<()> {
@@ -635,7 +751,10 @@ impl Backend for FakeCluster {
     }
     async fn statfs(&self) -> Outcome<StatFs> {
         self.answer().await;
-        Ok(StatFs { capacity_bytes: 1000, ..StatFs::default() })
+        Ok(StatFs {
+            capacity_bytes: 1000,
+            ..StatFs::default()
+        })
     }
     async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<Created> {
         let mut world = self.0.lock();
@@ -644,14 +763,33 @@ impl Backend for FakeCluster {
                 return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
             }
             let attr = world.nodes[ino].attr.clone();
-            return Ok(Created { attr, file_id: None, existed: true, session: SessionId(1), dir: None });
+            return Ok(Created {
+                attr,
+                file_id: None,
+                existed: true,
+                session: SessionId(1),
+                dir: None,
+            });
         }
         let attr = world.add(FileKind::File, file.mode, false);
         world.names.insert((parent, name.to_vec()), attr.ino);
         let dir = world.change_dir();
-        Ok(Created { attr, file_id: Some(FileId::random()), existed: false, session: SessionId(1), dir })
+        Ok(Created {
+            attr,
+            file_id: Some(FileId::random()),
+            existed: false,
+            session: SessionId(1),
+            dir,
+        })
     }
-    async fn mkdir(&self, parent: InodeId, name: &[u8], mode: u32, _uid: u32, _gid: u32) -> Outcome<Attr> {
+    async fn mkdir(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        _uid: u32,
+        _gid: u32,
+    ) -> Outcome<Attr> {
         let mut world = self.0.lock();
         if world.names.contains_key(&(parent, name.to_vec())) {
             return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
@@ -660,7 +798,14 @@ impl Backend for FakeCluster {
         world.names.insert((parent, name.to_vec()), attr.ino);
         Ok(attr)
     }
-    async fn symlink(&self, parent: InodeId, name: &[u8], _target: &[u8], _uid: u32, _gid: u32) -> Outcome<Attr> {
+    async fn symlink(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        _target: &[u8],
+        _uid: u32,
+        _gid: u32,
+    ) -> Outcome<Attr> {
         let mut world = self.0.lock();
         let attr = world.add(FileKind::Symlink, 0o777, true);
         world.names.insert((parent, name.to_vec()), attr.ino);
@@ -679,9 +824,15 @@ impl Backend for FakeCluster {
     }
     async fn unlink(&self, parent: InodeId, name: &[u8]) -> Outcome<(Attr, Option<Attr>)> {
         let mut world = self.0.lock();
-        let ino = world.names.remove(&(parent, name.to_vec())).ok_or_else(|| not_found("name"))?;
+        let ino = world
+            .names
+            .remove(&(parent, name.to_vec()))
+            .ok_or_else(|| not_found("name"))?;
         let node = world.nodes.remove(&ino).ok_or_else(|| not_found("inode"))?;
-        let attr = Attr { nlink: 0, ..node.attr.clone() };
+        let attr = Attr {
+            nlink: 0,
+            ..node.attr.clone()
+        };
         world.old.push(node);
         Ok((attr, world.change_dir()))
     }
@@ -697,7 +848,10 @@ impl Backend for FakeCluster {
         _flags: RenameFlags,
     ) -> Outcome<()> {
         let mut world = self.0.lock();
-        let ino = world.names.remove(&(parent, name.to_vec())).ok_or_else(|| not_found("name"))?;
+        let ino = world
+            .names
+            .remove(&(parent, name.to_vec()))
+            .ok_or_else(|| not_found("name"))?;
         if let Some(replaced) = world.names.insert((new_parent, new_name.to_vec()), ino) {
             world.nodes.remove(&replaced);
         }
@@ -711,7 +865,10 @@ impl Backend for FakeCluster {
         Ok(node.read(self, file_id))
     }
     async fn open_new_writer(&self, created: &Created) -> Outcome<FakeWriter> {
-        assert!(created.file_id.is_some(), "a new file has a pending version");
+        assert!(
+            created.file_id.is_some(),
+            "a new file has a pending version"
+        );
         let state = WriterState::new(created.attr.clone(), Vec::new(), true);
         Ok(FakeWriter {
             cluster: self.clone(),
@@ -735,12 +892,21 @@ impl Backend for FakeCluster {
             return Err(Error::new(code, "made to fail"));
         }
         let node = world.node(ino)?;
-        let content = if truncate { Vec::new() } else { node.content.to_vec() };
+        let content = if truncate {
+            Vec::new()
+        } else {
+            node.content.to_vec()
+        };
         let is_dirty = truncate || node.attr.file_id.is_none();
         let state = WriterState::new(node.attr.clone(), content, is_dirty);
         let session = world.session;
         drop(world);
-        Ok(FakeWriter { cluster: self.clone(), session, ino, state: Mutex::new(state) })
+        Ok(FakeWriter {
+            cluster: self.clone(),
+            session,
+            ino,
+            state: Mutex::new(state),
+        })
     }
     async fn layout(&self, ino: InodeId) -> Outcome<(Attr, Layout, Vec<NodeAddress>)> {
         let reader = self.open_reader(ino).await?;

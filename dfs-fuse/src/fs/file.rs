@@ -76,7 +76,9 @@ pub(crate) struct Inherited<B: Backend> {
 impl<B: Backend> Handle<B> {
     pub(super) fn inode(&self) -> &Arc<OpenInode<B>> {
         match self {
-            Self::Read { inode, .. } | Self::Write { inode, .. } | Self::Lost { inode, .. } => inode,
+            Self::Read { inode, .. } | Self::Write { inode, .. } | Self::Lost { inode, .. } => {
+                inode
+            }
         }
     }
 }
@@ -122,7 +124,11 @@ impl OpenMode {
 /// permission, set-group-id means mandatory locking, and stays.
 fn without_set_id(mode: u32) -> u32 {
     let both = libc::S_ISGID | libc::S_IXGRP;
-    let group = if mode & both == both { libc::S_ISGID } else { 0 };
+    let group = if mode & both == both {
+        libc::S_ISGID
+    } else {
+        0
+    };
     mode & !(libc::S_ISUID | group)
 }
 
@@ -163,7 +169,9 @@ async fn write_to<B: Backend>(
         WriteOffset::Mapped(offset) => {
             inode.set_mapped();
             let rest = usize::try_from(writer.size().saturating_sub(offset)).unwrap_or(usize::MAX);
-            writer.write_at(offset, &data[..data.len().min(rest)]).await?;
+            writer
+                .write_at(offset, &data[..data.len().min(rest)])
+                .await?;
         }
     }
     Ok(())
@@ -178,7 +186,12 @@ impl<B: Backend> Fs<B> {
         owner: (u32, u32),
         open: OpenMode,
     ) -> Result<(Attr, Opened), Error> {
-        let file = NewFile { mode: mode & 0o7777, uid: owner.0, gid: owner.1, exclusive: open.exclusive };
+        let file = NewFile {
+            mode: mode & 0o7777,
+            uid: owner.0,
+            gid: owner.1,
+            exclusive: open.exclusive,
+        };
         let create = || async {
             let created = self.backend.create(parent, name, file).await?;
             match created.existed && self.is_left_behind(&created.attr) {
@@ -198,10 +211,13 @@ impl<B: Backend> Fs<B> {
             if created.attr.kind != FileKind::File || owner.0 != 0 {
                 return Err(Error::refused(libc::ESTALE, "the name was taken meanwhile"));
             }
-            let opened = self.open(ino, open).await.map_err(|error| match error.is_not_found() {
-                true => Error::refused(libc::ESTALE, "the file that had the name is gone"),
-                false => error,
-            })?;
+            let opened =
+                self.open(ino, open)
+                    .await
+                    .map_err(|error| match error.is_not_found() {
+                        true => Error::refused(libc::ESTALE, "the file that had the name is gone"),
+                        false => error,
+                    })?;
             return Ok((self.patched(created.attr), opened));
         }
         let writer = self.backend.open_new_writer(&created).await?;
@@ -220,10 +236,19 @@ impl<B: Backend> Fs<B> {
                 return Err(error);
             }
         };
-        self.coherence.dir_changed_here(parent, Some(mark), created.dir);
+        self.coherence
+            .dir_changed_here(parent, Some(mark), created.dir);
         self.pending.lock().insert(parent, name, ino);
         self.written.lock().insert(parent, name, ino);
-        Ok((created.attr, Opened { handle, caching: Caching::Bypass, is_size_told: false, wants_flush: true }))
+        Ok((
+            created.attr,
+            Opened {
+                handle,
+                caching: Caching::Bypass,
+                is_size_told: false,
+                wants_flush: true,
+            },
+        ))
     }
 
     pub(crate) async fn open(&self, ino: InodeId, mode: OpenMode) -> Result<Opened, Error> {
@@ -236,7 +261,12 @@ impl<B: Backend> Fs<B> {
 
     /// With the option `write_once`, fails if the content of `ino` is published.
     async fn check_unpublished(&self, ino: InodeId) -> Result<(), Error> {
-        if !self.options.write_once || self.inodes.get(ino).is_some_and(|inode| inode.is_unpublished_writer()) {
+        if !self.options.write_once
+            || self
+                .inodes
+                .get(ino)
+                .is_some_and(|inode| inode.is_unpublished_writer())
+        {
             return Ok(());
         }
         if self.backend.getattr(ino).await?.file_id.is_none() {
@@ -249,7 +279,10 @@ impl<B: Backend> Fs<B> {
                  rename it over the old one, or mount without write_once"
             );
         }
-        Err(Error::refused(libc::EPERM, "the file is published, and the mount has write_once"))
+        Err(Error::refused(
+            libc::EPERM,
+            "the file is published, and the mount has write_once",
+        ))
     }
 
     async fn open_write(&self, ino: InodeId, mode: OpenMode) -> Result<Opened, Error> {
@@ -257,7 +290,9 @@ impl<B: Backend> Fs<B> {
         let inode = self.inodes.acquire(ino, Role::Write);
         self.pages.lock().soil(ino);
         let prepared = match mode {
-            OpenMode { truncate: true, .. } => inode.truncate_at_open(&self.backend).await.map(|()| None),
+            OpenMode { truncate: true, .. } => {
+                inode.truncate_at_open(&self.backend).await.map(|()| None)
+            }
             OpenMode { read, .. } => self.open_current(&inode, read).await,
         };
         match prepared.and_then(|version| self.write_handle(&inode, version, mode.append)) {
@@ -265,7 +300,12 @@ impl<B: Backend> Fs<B> {
                 if mode.truncate {
                     inode.set_changed_by(handle);
                 }
-                Ok(Opened { handle, caching: Caching::Bypass, is_size_told: false, wants_flush: true })
+                Ok(Opened {
+                    handle,
+                    caching: Caching::Bypass,
+                    is_size_told: false,
+                    wants_flush: true,
+                })
             }
             Err(error) => {
                 if mode.truncate {
@@ -279,9 +319,17 @@ impl<B: Backend> Fs<B> {
 
     /// Makes the latest published content visible to a new write handle: through the shared writer, or with `read` as a
     /// version that is opened now and so stays readable if the name is removed.
-    async fn open_current(&self, inode: &OpenInode<B>, read: bool) -> Result<Option<Arc<B::Reader>>, Error> {
+    async fn open_current(
+        &self,
+        inode: &OpenInode<B>,
+        read: bool,
+    ) -> Result<Option<Arc<B::Reader>>, Error> {
         inode.renew(&self.backend).await?;
-        if read && inode.slot().await.is_none() { inode.open_current(&self.backend).await } else { Ok(None) }
+        if read && inode.slot().await.is_none() {
+            inode.open_current(&self.backend).await
+        } else {
+            Ok(None)
+        }
     }
 
     fn write_handle(
@@ -292,16 +340,37 @@ impl<B: Backend> Fs<B> {
     ) -> Result<u64, Error> {
         let handle = self.handles.number();
         let id = version.as_deref().map(reader_version::<B>);
-        let last = inode.known_attr().as_ref().map(LastAttr::of).unwrap_or_default();
-        let (ino, misses_append) = (inode.ino, false);
-        let record = HandoverRecord::Write { handle, ino, appends, misses_append, version: id, last };
+        let last = inode
+            .known_attr()
+            .as_ref()
+            .map(LastAttr::of)
+            .unwrap_or_default();
+        let ino = inode.ino;
+        let misses_append = false;
+        let record = HandoverRecord::Write {
+            handle,
+            ino,
+            appends,
+            misses_append,
+            version: id,
+            last,
+        };
         let recorded = self.handover_log.add(record)?;
         let inode = Arc::clone(inode);
         if let Some(version) = version {
             inode.keep_version(handle, version);
         }
         let changers = Changers::default();
-        self.handles.insert(handle, Handle::Write { inode, changers, number: handle, appends, recorded });
+        self.handles.insert(
+            handle,
+            Handle::Write {
+                inode,
+                changers,
+                number: handle,
+                appends,
+                recorded,
+            },
+        );
         crash::point(Point::HandleRecorded);
         Ok(handle)
     }
@@ -319,24 +388,34 @@ impl<B: Backend> Fs<B> {
         let mark = self.coherence.mark();
         // A program that writes the file expects to read what it has written. Without a version, the handle reads that. If
         // it is lost, the program gets what was there before.
-        let is_readable =
-            |writer: Arc<B::Writer>| writer.is_dirty() && writer.failure().is_none() && !writer.has_ended();
-        let is_own = || inode.writer_now().is_some_and(is_readable) && self.holds_another(opener, inode.ino);
+        let is_readable = |writer: Arc<B::Writer>| {
+            writer.is_dirty() && writer.failure().is_none() && !writer.has_ended()
+        };
+        let is_own =
+            || inode.writer_now().is_some_and(is_readable) && self.holds_another(opener, inode.ino);
         let opened = match inode.is_unpublished_writer() || is_own() {
             true => None,
             false => inode.open_latest(&self.backend).await?,
         };
-        let (mut caching, mut version, mut is_size_told) = (Caching::Bypass, None, false);
+        let mut caching = Caching::Bypass;
+        let mut version = None;
+        let mut is_size_told = false;
         if let Some((reader, attr)) = opened {
             inode.refresh(&attr, false);
             let id = reader_version::<B>(&reader);
             let mut pages = self.pages.lock();
             // While there are unpublished changes, the kernel has the size of the writer.
-            caching = if inode.is_growing() { Caching::Bypass } else { pages.open(inode.ino, id) };
+            caching = if inode.is_growing() {
+                Caching::Bypass
+            } else {
+                pages.open(inode.ino, id)
+            };
             is_size_told = pages.is_told(inode.ino, id);
             // Under the lock of `pages`, so that no reader changes the shared version in between.
             version = Some(match caching {
-                Caching::Bypass => Arc::new(Version::new(OpenInode::<B>::apart(reader), false, mark)),
+                Caching::Bypass => {
+                    Arc::new(Version::new(OpenInode::<B>::apart(reader), false, mark))
+                }
                 Caching::Keep | Caching::Fresh => inode.share(reader, mark),
             });
         }
@@ -346,7 +425,11 @@ impl<B: Backend> Fs<B> {
             ino: inode.ino,
             version: version.as_ref().map(|version| version.id()),
             is_cached: caching != Caching::Bypass,
-            last: inode.known_attr().as_ref().map(LastAttr::of).unwrap_or_default(),
+            last: inode
+                .known_attr()
+                .as_ref()
+                .map(LastAttr::of)
+                .unwrap_or_default(),
         };
         let recorded = match self.handover_log.add(record) {
             Ok(recorded) => recorded,
@@ -367,14 +450,24 @@ impl<B: Backend> Fs<B> {
         };
         self.handles.insert(handle, read);
         crash::point(Point::HandleRecorded);
-        Ok(Opened { handle, caching, is_size_told, wants_flush: false })
+        Ok(Opened {
+            handle,
+            caching,
+            is_size_told,
+            wants_flush: false,
+        })
     }
 
     /// Reads through the kernel's page cache. All handles of a file share the cached pages and one size, including
     /// writers with unpublished changes. The kernel asks for the size before each read, but a write may extend the file
     /// in between. It then shows cached bytes after the end of the reader's version, which must be those of the writer
     /// and not zeros.
-    pub(crate) async fn read_pages(&self, number: u64, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
+    pub(crate) async fn read_pages(
+        &self,
+        number: u64,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<Bytes>, Error> {
         let handle = self.file(number)?;
         if let Handle::Write { inode, .. } = &*handle
             && inode.cached().is_some()
@@ -385,17 +478,27 @@ impl<B: Backend> Fs<B> {
             tracing::debug!(ino = inode.ino.0, %error, "a mapped file has no writer");
         }
         if let Handle::Read { inode, .. } = &*handle
-            && let Some(writer) = inode.mapped_writer().filter(|writer| inode.is_mapped() && offset < writer.size())
+            && let Some(writer) = inode
+                .mapped_writer()
+                .filter(|writer| inode.is_mapped() && offset < writer.size())
         {
             // The mapping shares this page, and the kernel will write back all of it.
             return Ok(writer.read_at(offset, len).await?);
         }
         let mut bytes = self.read(number, offset, len).await?;
         let read = bytes.iter().map(Bytes::len).sum::<usize>();
-        let Handle::Read { inode, version, .. } = &*handle else { return Ok(bytes) };
-        let Some(version) = version.get().filter(|_| read < len) else { return Ok(bytes) };
-        let (offset, len) = (offset + read as u64, len - read);
-        if let Some(writer) = inode.mapped_writer().filter(|writer| writer.size() > offset) {
+        let Handle::Read { inode, version, .. } = &*handle else {
+            return Ok(bytes);
+        };
+        let Some(version) = version.get().filter(|_| read < len) else {
+            return Ok(bytes);
+        };
+        let offset = offset + read as u64;
+        let len = len - read;
+        if let Some(writer) = inode
+            .mapped_writer()
+            .filter(|writer| writer.size() > offset)
+        {
             // The mapping shares these pages, so they must contain its own bytes.
             bytes.extend(writer.read_at(offset, len).await?);
             return Ok(bytes);
@@ -403,14 +506,22 @@ impl<B: Backend> Fs<B> {
         if !version.is_cached() {
             return Ok(bytes);
         }
-        if let Some(writer) = inode.lengthens(version.id()).filter(|writer| writer.size() > offset) {
+        if let Some(writer) = inode
+            .lengthens(version.id())
+            .filter(|writer| writer.size() > offset)
+        {
             match timeout(WRITER_TIMEOUT, writer.read_at(offset, len)).await {
                 Ok(Ok(written)) => bytes.extend(written),
                 // Errors are reported to the writer. The time limit keeps the reader from waiting for a large
                 // publication.
-                Ok(Err(_)) | Err(_) => tracing::debug!(ino = inode.ino.0, "a reader sees nothing of what was written"),
+                Ok(Err(_)) | Err(_) => tracing::debug!(
+                    ino = inode.ino.0,
+                    "a reader sees nothing of what was written"
+                ),
             }
-        } else if inode.writer_now().is_some_and(|writer| writer.size() > offset)
+        } else if inode
+            .writer_now()
+            .is_some_and(|writer| writer.size() > offset)
             || self.may_have_changed(inode, version)
         {
             // The writer has published its changes in the meantime.
@@ -422,12 +533,21 @@ impl<B: Backend> Fs<B> {
 
     /// The kernel reads a page for a memory mapping, or ahead into its cache.
     pub(crate) fn page_read(&self, number: u64) {
-        let Ok(handle) = self.handles.get(number) else { return };
+        let Ok(handle) = self.handles.get(number) else {
+            return;
+        };
         match &*handle {
             Handle::Write { inode, .. } => inode.set_mapped(),
-            Handle::Read { inode, version, inherited, .. } => {
+            Handle::Read {
+                inode,
+                version,
+                inherited,
+                ..
+            } => {
                 // A handle without a version reads unpublished content, unless it was opened by the previous process.
-                let is_foreign = version.get().map_or(inherited.is_none(), |version| !version.is_cached());
+                let is_foreign = version
+                    .get()
+                    .map_or(inherited.is_none(), |version| !version.is_cached());
                 if is_foreign && inode.foreign_fault() {
                     self.coherence.forget_attr(inode.ino);
                 }
@@ -436,9 +556,18 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    pub(crate) async fn read(&self, number: u64, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
+    pub(crate) async fn read(
+        &self,
+        number: u64,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<Bytes>, Error> {
         let handle = self.file(number)?;
-        if let Handle::Read { inode, is_unconfirmed, .. } = &*handle
+        if let Handle::Read {
+            inode,
+            is_unconfirmed,
+            ..
+        } = &*handle
             && let Some(version) = self.version(&handle).await?
         {
             if version.is_cached() && is_unconfirmed.swap(false, Ordering::Relaxed) {
@@ -468,7 +597,9 @@ impl<B: Backend> Fs<B> {
             }
             return Ok(writer.read_at(offset, len).await?);
         }
-        let Some(published) = self.published_for(number, &handle).await? else { return Ok(Vec::new()) };
+        let Some(published) = self.published_for(number, &handle).await? else {
+            return Ok(Vec::new());
+        };
         if let Handle::Write { .. } = &*handle {
             inode.set_reading(number, Some(&published));
         }
@@ -477,7 +608,9 @@ impl<B: Backend> Fs<B> {
 
     /// Whether a newer version than that of a reader may exist.
     fn may_have_changed(&self, inode: &OpenInode<B>, version: &Version<B::Reader>) -> bool {
-        inode.known_attr().is_some_and(|known| known.file_id != Some(version.id()))
+        inode
+            .known_attr()
+            .is_some_and(|known| known.file_id != Some(version.id()))
             || self.coherence.has_changed(version.asked(), &[inode.ino])
     }
 
@@ -488,10 +621,15 @@ impl<B: Backend> Fs<B> {
         let known = {
             let mut pages = self.pages.lock();
             pages.tell(inode.ino, None);
-            pages.size(inode.ino, inode.cached().map_or(size, |version| version.size()))
+            pages.size(
+                inode.ino,
+                inode.cached().map_or(size, |version| version.size()),
+            )
         };
         if let Some(known) = known {
-            self.coherence.forget_bytes(inode.ino, known.min(size), None).await;
+            self.coherence
+                .forget_bytes(inode.ino, known.min(size), None)
+                .await;
             // The kernel derives the new size from the write. It may be smaller if the write began where a reader's
             // version ends.
             self.pages.lock().set_size(inode.ino, known);
@@ -499,7 +637,11 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The version that a handle keeps, if it does, also if it has read that version in a previous process.
-    pub(super) async fn kept_version(&self, number: u64, handle: &Handle<B>) -> Result<Option<Arc<B::Reader>>, Error> {
+    pub(super) async fn kept_version(
+        &self,
+        number: u64,
+        handle: &Handle<B>,
+    ) -> Result<Option<Arc<B::Reader>>, Error> {
         if handle.inode().inherited_by(number).is_some() {
             self.published_for(number, handle).await?;
         }
@@ -509,7 +651,11 @@ impl<B: Backend> Fs<B> {
     /// The published version, for a handle that reads while nobody on this mount writes. The handle keeps it: a handle
     /// that may write until somebody writes, and a reader, which was opened before there was a version, until it is
     /// closed.
-    pub(super) async fn published_for(&self, number: u64, handle: &Handle<B>) -> Result<Option<Arc<B::Reader>>, Error> {
+    pub(super) async fn published_for(
+        &self,
+        number: u64,
+        handle: &Handle<B>,
+    ) -> Result<Option<Arc<B::Reader>>, Error> {
         let inode = handle.inode();
         if let Some(version) = inode.version_of(number) {
             return Ok(Some(version));
@@ -521,18 +667,23 @@ impl<B: Backend> Fs<B> {
             None => match inode.published(&self.backend).await {
                 Err(error) if error.is_not_found() => {
                     // Without a name, the file can only be found by the id of its version.
-                    let known = inode.known_attr().and_then(|attr| Some((attr.file_id?, attr)));
+                    let known = inode
+                        .known_attr()
+                        .and_then(|attr| Some((attr.file_id?, attr)));
                     let (version, last) = known.ok_or(error)?;
                     Some(Arc::new(self.open_again(inode, version, last).await?))
                 }
                 published => published?,
             },
         };
-        let Some(published) = published else { return Ok(None) };
+        let Some(published) = published else {
+            return Ok(None);
+        };
         match handle {
             Handle::Read { version, .. } => {
                 // If two calls get here at the same time, either version is fine.
-                let version = version.get_or_init(|| Arc::new(Version::new(published, false, mark)));
+                let version =
+                    version.get_or_init(|| Arc::new(Version::new(published, false, mark)));
                 handle.record_version();
                 Ok(Some(version.reader()))
             }
@@ -556,13 +707,25 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The readers of a file that were opened before there was a version to read.
-    pub(super) fn readers_without_version(&self, inode: &OpenInode<B>) -> Vec<(u64, Arc<Handle<B>>)> {
-        let all = if inode.is_open_for_reading() { self.handles.all() } else { Vec::new() };
-        let of_inode = all.into_iter().filter(|handle| std::ptr::eq(&**handle.inode(), inode));
+    pub(super) fn readers_without_version(
+        &self,
+        inode: &OpenInode<B>,
+    ) -> Vec<(u64, Arc<Handle<B>>)> {
+        let all = if inode.is_open_for_reading() {
+            self.handles.all()
+        } else {
+            Vec::new()
+        };
+        let of_inode = all
+            .into_iter()
+            .filter(|handle| std::ptr::eq(&**handle.inode(), inode));
         let waiting = of_inode.filter_map(|handle| match &*handle {
-            Handle::Read { version, inherited: None, number, .. } if version.get().is_none() => {
-                Some((*number, Arc::clone(&handle)))
-            }
+            Handle::Read {
+                version,
+                inherited: None,
+                number,
+                ..
+            } if version.get().is_none() => Some((*number, Arc::clone(&handle))),
             _ => None,
         });
         waiting.collect()
@@ -578,7 +741,9 @@ impl<B: Backend> Fs<B> {
         data: &[u8],
     ) -> Option<Result<(), Error>> {
         let handle = self.file(number).ok()?;
-        let Handle::Write { inode, .. } = &*handle else { return None };
+        let Handle::Write { inode, .. } = &*handle else {
+            return None;
+        };
         let slot = inode.try_slot()?;
         let writer = OpenInode::<B>::ready(&slot)?;
         let size = writer.size();
@@ -588,7 +753,9 @@ impl<B: Backend> Fs<B> {
         }
         let is_longer = start + data.len() as u64 > size;
         // The cached pages of readers have to be dropped first.
-        if is_longer && (matches!(place, WriteOffset::Mapped(_)) || self.pages.lock().is_read(inode.ino)) {
+        if is_longer
+            && (matches!(place, WriteOffset::Mapped(_)) || self.pages.lock().is_read(inode.ino))
+        {
             return None;
         }
         let _changing = match inode.change_by(number, place) {
@@ -598,13 +765,23 @@ impl<B: Backend> Fs<B> {
         Some(write_to(inode, writer, place, data).await)
     }
 
-    pub(crate) async fn write(&self, number: u64, place: WriteOffset, data: &[u8]) -> Result<(), Error> {
+    pub(crate) async fn write(
+        &self,
+        number: u64,
+        place: WriteOffset,
+        data: &[u8],
+    ) -> Result<(), Error> {
         let handle = self.file(number)?;
         let Handle::Write { inode, .. } = &*handle else {
-            return Err(Error::refused(libc::EBADF, "the handle was opened for reading"));
+            return Err(Error::refused(
+                libc::EBADF,
+                "the handle was opened for reading",
+            ));
         };
         let slot = self.writer_for(inode, number, place).await?;
-        let writer = slot.as_ref().expect("OpenInode::writer leaves one in the slot");
+        let writer = slot
+            .as_ref()
+            .expect("OpenInode::writer leaves one in the slot");
         let changing = inode.change_by(number, place)?;
         let size = writer.size();
         let written = write_to(inode, writer, place, data).await;
@@ -635,11 +812,17 @@ impl<B: Backend> Fs<B> {
     /// Notes that a change through a handle has failed before any writer took it. Unless it was an append, the handle
     /// fails from now on.
     pub(crate) fn fail(&self, number: u64, place: WriteOffset, error: &Error) {
-        let Ok(failed) = self.handles.get(number) else { return };
+        let Ok(failed) = self.handles.get(number) else {
+            return;
+        };
         // The kernel writes a page back through any handle with a mapping, whoever has changed the page.
         let is_anybodys = matches!(place, WriteOffset::Mapped(_));
         for handle in self.handles.all() {
-            if let Handle::Write { inode, number: other, .. } = &*handle
+            if let Handle::Write {
+                inode,
+                number: other,
+                ..
+            } = &*handle
                 && (*other == number || is_anybodys && Arc::ptr_eq(inode, failed.inode()))
             {
                 inode.set_failed(*other, place, error);
@@ -650,7 +833,12 @@ impl<B: Backend> Fs<B> {
 
     /// Whether the file is known to have no bits that a write would remove.
     pub(crate) fn is_plain(&self, handle: u64) -> bool {
-        let mode = self.handles.get(handle).ok().and_then(|handle| handle.inode().last_attr()).map(|attr| attr.mode);
+        let mode = self
+            .handles
+            .get(handle)
+            .ok()
+            .and_then(|handle| handle.inode().last_attr())
+            .map(|attr| attr.mode);
         mode.is_some_and(|mode| without_set_id(mode) == mode)
     }
 
@@ -664,7 +852,11 @@ impl<B: Backend> Fs<B> {
             self.fail(handle, place, error);
             // What follows in a log does not depend on an append that is missing.
             if place != WriteOffset::End
-                && let Some(writer) = inode.slot().await.as_ref().filter(|writer| writer.is_dirty())
+                && let Some(writer) = inode
+                    .slot()
+                    .await
+                    .as_ref()
+                    .filter(|writer| writer.is_dirty())
             {
                 writer.spoil(&error.to_string());
             }
@@ -676,17 +868,33 @@ impl<B: Backend> Fs<B> {
         let mode = self.getattr(inode.ino, None).await?.attr.mode;
         let plain = without_set_id(mode);
         if plain != mode {
-            self.setattr(inode.ino, None, None, SetAttr { mode: Some(plain), ..SetAttr::default() }).await?;
+            self.setattr(
+                inode.ino,
+                None,
+                None,
+                SetAttr {
+                    mode: Some(plain),
+                    ..SetAttr::default()
+                },
+            )
+            .await?;
         }
         Ok(plain != mode)
     }
 
     /// Sets the size through a handle or by path. By path there is no later flush, so the change is published here. But
     /// if the file has other unpublished changes, it is published with them.
-    pub(crate) async fn resize(&self, ino: InodeId, handle: Option<u64>, size: u64) -> Result<(), Error> {
+    pub(crate) async fn resize(
+        &self,
+        ino: InodeId,
+        handle: Option<u64>,
+        size: u64,
+    ) -> Result<(), Error> {
         let by_writer = match handle {
             // The kernel may use a handle that is unknown here. It counts as a path.
-            Some(number) if self.handles.get(number).is_ok() => matches!(*self.file(number)?, Handle::Write { .. }),
+            Some(number) if self.handles.get(number).is_ok() => {
+                matches!(*self.file(number)?, Handle::Write { .. })
+            }
             Some(_) | None => false,
         };
         if !by_writer {
@@ -695,11 +903,24 @@ impl<B: Backend> Fs<B> {
         let inode = self.inodes.acquire(ino, Role::Write);
         let outcome = async {
             match handle.filter(|_| by_writer) {
-                Some(number) => drop(self.writer_for(&inode, number, WriteOffset::At(size)).await?),
+                Some(number) => drop(
+                    self.writer_for(&inode, number, WriteOffset::At(size))
+                        .await?,
+                ),
                 None => inode.renew(&self.backend).await?,
             }
-            let is_clean = inode.slot().await.as_ref().is_none_or(|writer| !writer.is_dirty());
-            self.resize_open(&inode, handle.filter(|_| by_writer), size, is_clean && !by_writer).await
+            let is_clean = inode
+                .slot()
+                .await
+                .as_ref()
+                .is_none_or(|writer| !writer.is_dirty());
+            self.resize_open(
+                &inode,
+                handle.filter(|_| by_writer),
+                size,
+                is_clean && !by_writer,
+            )
+            .await
         };
         let outcome = outcome.await;
         self.release_write(&inode).await;
@@ -714,8 +935,13 @@ impl<B: Backend> Fs<B> {
         at_once: bool,
     ) -> Result<(), Error> {
         let slot = inode.truncate(&self.backend, handle, size).await?;
-        let writer = slot.as_ref().expect("OpenInode::truncate leaves one in the slot");
-        match inode.unpublished(writer).map(|unpublished| unpublished.write_handles == 1) {
+        let writer = slot
+            .as_ref()
+            .expect("OpenInode::truncate leaves one in the slot");
+        match inode
+            .unpublished(writer)
+            .map(|unpublished| unpublished.write_handles == 1)
+        {
             Some(is_last) if is_last || at_once => {
                 drop(slot);
                 self.publish(inode, is_last).await
@@ -728,9 +954,10 @@ impl<B: Backend> Fs<B> {
     pub(crate) fn file(&self, handle: u64) -> Result<Arc<Handle<B>>, Error> {
         let handle = self.handles.get(handle)?;
         match *handle {
-            Handle::Lost { .. } => {
-                Err(Error::refused(libc::EIO, "what was written was lost when the process that served the mount ended"))
-            }
+            Handle::Lost { .. } => Err(Error::refused(
+                libc::EIO,
+                "what was written was lost when the process that served the mount ended",
+            )),
             Handle::Read { .. } | Handle::Write { .. } => Ok(handle),
         }
     }

@@ -85,13 +85,23 @@ impl<R: VersionReader> Version<R> {
 impl<B: Backend> Fs<B> {
     /// Lets the readers of `version` continue with the latest version if that only appends to their own. `current` is
     /// the id of the latest version as far as it is known. After an error the readers keep their version.
-    pub(crate) async fn follow(&self, ino: InodeId, version: &Version<B::Reader>, current: Option<FileId>) {
+    pub(crate) async fn follow(
+        &self,
+        ino: InodeId,
+        version: &Version<B::Reader>,
+        current: Option<FileId>,
+    ) {
         let _alone = version.following.lock().await;
-        if current.is_some_and(|current| current == version.id() || *version.unrelated.lock() == Some(current)) {
+        if current.is_some_and(|current| {
+            current == version.id() || *version.unrelated.lock() == Some(current)
+        }) {
             return;
         }
-        let Some(inode) = self.inodes.get(ino) else { return };
-        let (old, mark) = (version.reader(), self.coherence.mark());
+        let Some(inode) = self.inodes.get(ino) else {
+            return;
+        };
+        let old = version.reader();
+        let mark = self.coherence.mark();
         let new = match inode.open_latest(&self.backend).await {
             Ok(new) => new,
             Err(error) => {
@@ -101,7 +111,8 @@ impl<B: Backend> Fs<B> {
         };
         *version.asked.lock() = mark;
         let Some((new, _)) = new else { return };
-        let (old_id, new_id) = (old.layout().file_id(), new.layout().file_id());
+        let old_id = old.layout().file_id();
+        let new_id = new.layout().file_id();
         if old_id == new_id || *version.unrelated.lock() == Some(new_id) {
             return;
         }
@@ -111,7 +122,11 @@ impl<B: Backend> Fs<B> {
                 if version.is_cached {
                     pages.follow(ino, old_id, new_id);
                 }
-                *version.reader.write() = if version.is_cached { new } else { OpenInode::<B>::apart(new) };
+                *version.reader.write() = if version.is_cached {
+                    new
+                } else {
+                    OpenInode::<B>::apart(new)
+                };
                 drop(pages);
                 self.record_followed(version);
             }
@@ -130,8 +145,12 @@ impl<B: Backend> Fs<B> {
     /// the longer version if possible, drops the page, and sets the new size by storing the last byte of the file. From
     /// then on the kernel ignores attributes that it requested earlier.
     pub(super) async fn make_way(&self, attr: &Attr) {
-        let Some(inode) = self.inodes.get(attr.ino) else { return };
-        let Some(version) = inode.cached() else { return };
+        let Some(inode) = self.inodes.get(attr.ino) else {
+            return;
+        };
+        let Some(version) = inode.cached() else {
+            return;
+        };
         let size = inode.patch(attr.clone()).0.size;
         let known = self.pages.lock().size(attr.ino, version.size());
         let following = async {
@@ -139,9 +158,13 @@ impl<B: Backend> Fs<B> {
                 self.follow(attr.ino, &version, attr.file_id).await;
             }
             // A read makes a writer fail whose session has ended, although everything may be published.
-            let writer = inode.writer_now().filter(|writer| writer.size() == size && !writer.has_ended());
+            let writer = inode
+                .writer_now()
+                .filter(|writer| writer.size() == size && !writer.has_ended());
             match known.filter(|known| *known < size)? {
-                known if version.size() == size => Some((known, version.reader().read_at(size - 1, 1).await)),
+                known if version.size() == size => {
+                    Some((known, version.reader().read_at(size - 1, 1).await))
+                }
                 // The size belongs to a version that no reader here can continue with. The kernel gets it from the
                 // attributes.
                 known => Some((known, writer?.read_at(size - 1, 1).await)),
@@ -150,11 +173,16 @@ impl<B: Backend> Fs<B> {
         // A request for attributes must not wait for a storage node that does not answer.
         let (known, last) = match timeout(FOLLOW_TIMEOUT, following).await {
             Ok(None) => return,
-            Ok(Some((known, last))) => (known, last.ok().and_then(|last| last.first()?.first().copied())),
+            Ok(Some((known, last))) => (
+                known,
+                last.ok().and_then(|last| last.first()?.first().copied()),
+            ),
             Err(_) => (known.unwrap_or(size), None),
         };
         // Without this byte the kernel keeps the old size until it asks again.
-        self.coherence.forget_bytes(attr.ino, known, last.map(|last| (size, last))).await;
+        self.coherence
+            .forget_bytes(attr.ino, known, last.map(|last| (size, last)))
+            .await;
         if last.is_some() {
             self.pages.lock().set_size(attr.ino, size);
         }
@@ -164,7 +192,10 @@ impl<B: Backend> Fs<B> {
 impl<B: Backend> Fs<B> {
     /// The writer, if it has appended something to the version of a reader and changed nothing else. Only for readers
     /// around the page cache: the cached pages end with what is published.
-    pub(super) fn appending(inode: &OpenInode<B>, version: &Version<B::Reader>) -> Option<Arc<B::Writer>> {
+    pub(super) fn appending(
+        inode: &OpenInode<B>,
+        version: &Version<B::Reader>,
+    ) -> Option<Arc<B::Writer>> {
         let works = |writer: &Arc<B::Writer>| writer.failure().is_none() && !writer.has_ended();
         let writer = inode.appends_to(version.id()).filter(works)?;
         (!version.is_cached() && writer.size() > version.size()).then_some(writer)
@@ -181,8 +212,11 @@ impl<B: Backend> Fs<B> {
         let appending = Self::appending(inode, version);
         let mut bytes = version.reader().read_at(offset, len).await?;
         let read = bytes.iter().map(Bytes::len).sum::<usize>();
-        let (offset, len) = (offset + read as u64, len - read);
-        let Some(writer) = appending.filter(|writer| len > 0 && writer.size() > offset) else { return Ok(bytes) };
+        let offset = offset + read as u64;
+        let len = len - read;
+        let Some(writer) = appending.filter(|writer| len > 0 && writer.size() > offset) else {
+            return Ok(bytes);
+        };
         let appended = writer.read_at(offset, len).await;
         if Self::appending(inode, version).is_some() {
             match appended {
@@ -203,23 +237,65 @@ impl<B: Backend> Fs<B> {
 impl<B: Backend> Handle<B> {
     /// Records for the next process which version the handle reads.
     pub(super) fn record_version(&self) {
-        let last = || self.inode().known_attr().as_ref().map(LastAttr::of).unwrap_or_default();
+        let last = || {
+            self.inode()
+                .known_attr()
+                .as_ref()
+                .map(LastAttr::of)
+                .unwrap_or_default()
+        };
         match self {
-            Self::Read { inode, version, number, recorded, .. } => {
+            Self::Read {
+                inode,
+                version,
+                number,
+                recorded,
+                ..
+            } => {
                 if let Some(version) = version.get() {
-                    let (handle, ino, id, is_cached) = (*number, inode.ino, version.id(), version.is_cached());
-                    recorded.set(HandoverRecord::Read { handle, ino, version: Some(id), is_cached, last: last() });
+                    let handle = *number;
+                    let ino = inode.ino;
+                    let id = version.id();
+                    let is_cached = version.is_cached();
+                    recorded.set(HandoverRecord::Read {
+                        handle,
+                        ino,
+                        version: Some(id),
+                        is_cached,
+                        last: last(),
+                    });
                 }
             }
-            Self::Write { inode, number, appends, recorded, .. } => {
-                let (handle, ino, has_failed) = (*number, inode.ino, || inode.check_failed(*number).is_err());
+            Self::Write {
+                inode,
+                number,
+                appends,
+                recorded,
+                ..
+            } => {
+                let handle = *number;
+                let ino = inode.ino;
+                let has_failed = || inode.check_failed(*number).is_err();
                 if !has_failed() {
                     let (version, last) = match inode.inherited_by(handle) {
                         Some((version, attr)) => (Some(version), LastAttr::of(&attr)),
-                        None => (inode.version_of(handle).map(|version| reader_version::<B>(&version)), last()),
+                        None => (
+                            inode
+                                .version_of(handle)
+                                .map(|version| reader_version::<B>(&version)),
+                            last(),
+                        ),
                     };
-                    let (appends, misses_append) = (*appends, inode.misses_append(handle));
-                    recorded.set(HandoverRecord::Write { handle, ino, appends, misses_append, version, last });
+                    let appends = *appends;
+                    let misses_append = inode.misses_append(handle);
+                    recorded.set(HandoverRecord::Write {
+                        handle,
+                        ino,
+                        appends,
+                        misses_append,
+                        version,
+                        last,
+                    });
                 }
                 // Checked again, because the handle may have failed in between.
                 if has_failed() {
@@ -240,9 +316,16 @@ impl<B: Backend> Fs<B> {
     /// Opens the versions of an inode again that a previous process had open. If the inode has lost its name, only they
     /// know its attributes.
     pub(super) async fn claim(&self, ino: InodeId) {
-        for handle in self.handles.all().into_iter().filter(|handle| handle.inode().ino == ino) {
+        for handle in self
+            .handles
+            .all()
+            .into_iter()
+            .filter(|handle| handle.inode().ino == ino)
+        {
             let opened = match &*handle {
-                Handle::Write { number, .. } => self.published_for(*number, &handle).await.map(drop),
+                Handle::Write { number, .. } => {
+                    self.published_for(*number, &handle).await.map(drop)
+                }
                 Handle::Read { .. } | Handle::Lost { .. } => self.version(&handle).await.map(drop),
             };
             if let Err(error) = opened {
@@ -252,11 +335,27 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The version of a read handle. If a previous process had it open, it is opened again.
-    pub(crate) async fn version(&self, handle: &Handle<B>) -> Result<Option<Arc<Version<B::Reader>>>, Error> {
-        let Handle::Read { inode, version, inherited, .. } = handle else { return Ok(None) };
-        let (None, Some(inherited)) = (version.get(), inherited) else { return Ok(version.get().cloned()) };
+    pub(crate) async fn version(
+        &self,
+        handle: &Handle<B>,
+    ) -> Result<Option<Arc<Version<B::Reader>>>, Error> {
+        let Handle::Read {
+            inode,
+            version,
+            inherited,
+            ..
+        } = handle
+        else {
+            return Ok(None);
+        };
+        let (None, Some(inherited)) = (version.get(), inherited) else {
+            return Ok(version.get().cloned());
+        };
         let mark = self.coherence.mark();
-        let reader = inode.join(self.open_again(inode, inherited.version, inherited.last.clone()).await?);
+        let reader = inode.join(
+            self.open_again(inode, inherited.version, inherited.last.clone())
+                .await?,
+        );
         // If two calls get here at the same time, the first version is kept and the other one closed.
         let opened = match inherited.is_cached {
             true => inode.share(reader, mark),
@@ -274,7 +373,9 @@ impl<B: Backend> Fs<B> {
     ) -> Result<B::Reader, Error> {
         let opened = self.backend.open_version(version, last).await;
         let reader = opened.map_err(|error| match error.code {
-            ErrorCode::NotFound | ErrorCode::Stale => Error::refused(libc::EIO, "the version that was open is gone"),
+            ErrorCode::NotFound | ErrorCode::Stale => {
+                Error::refused(libc::EIO, "the version that was open is gone")
+            }
             _ => error.into(),
         })?;
         inode.inherit(reader.attr());
@@ -284,7 +385,9 @@ impl<B: Backend> Fs<B> {
     fn record_followed(&self, followed: &Version<B::Reader>) {
         for handle in self.handles.all() {
             if let Handle::Read { version, .. } = &*handle
-                && version.get().is_some_and(|version| std::ptr::eq(&**version, followed))
+                && version
+                    .get()
+                    .is_some_and(|version| std::ptr::eq(&**version, followed))
             {
                 handle.record_version();
             }
@@ -294,15 +397,32 @@ impl<B: Backend> Fs<B> {
 
 /// Whether `new` starts with the whole content of `old`.
 async fn continues<R: VersionReader>(old: &R, new: &R) -> Outcome<bool> {
-    let Layout::Replicated { size, chunk_size, chunks, .. } = old.layout();
-    let Layout::Replicated { size: new_size, chunk_size: new_chunk_size, chunks: new_chunks, .. } = new.layout();
+    let Layout::Replicated {
+        size,
+        chunk_size,
+        chunks,
+        ..
+    } = old.layout();
+    let Layout::Replicated {
+        size: new_size,
+        chunk_size: new_chunk_size,
+        chunks: new_chunks,
+        ..
+    } = new.layout();
     if new_size < size || chunk_size != new_chunk_size {
         return Ok(false);
     }
     let chunk_size = u64::from(*chunk_size);
-    let (whole, rest) = (size / chunk_size, size % chunk_size);
+    let whole = size / chunk_size;
+    let rest = size % chunk_size;
     let slots = usize::try_from(whole).unwrap_or(usize::MAX);
-    let ids = |chunks: &[dfs_common::ChunkRef]| chunks.iter().take(slots).map(|chunk| chunk.id).collect::<Vec<_>>();
+    let ids = |chunks: &[dfs_common::ChunkRef]| {
+        chunks
+            .iter()
+            .take(slots)
+            .map(|chunk| chunk.id)
+            .collect::<Vec<_>>()
+    };
     if ids(chunks) != ids(new_chunks) {
         return Ok(false);
     }
@@ -312,7 +432,8 @@ async fn continues<R: VersionReader>(old: &R, new: &R) -> Outcome<bool> {
         return Ok(true);
     }
     let length = usize::try_from(rest).unwrap_or(usize::MAX);
-    let (start, mut at) = (whole * chunk_size, 0);
+    let start = whole * chunk_size;
+    let mut at = 0;
     while at < length {
         let offset = start + at as u64;
         let bytes = old.read_at(offset, length - at).await?.concat();

@@ -20,7 +20,10 @@ pub(crate) struct Handles<T> {
 
 impl<T> Handles<T> {
     pub(crate) fn new() -> Self {
-        Self { next: AtomicU64::new(1), table: RwLock::new(HashMap::new()) }
+        Self {
+            next: AtomicU64::new(1),
+            table: RwLock::new(HashMap::new()),
+        }
     }
 
     /// Reserves a number for [`Self::insert`].
@@ -39,7 +42,11 @@ impl<T> Handles<T> {
 
     /// Returns the object with this number, or EBADF.
     pub(crate) fn get(&self, number: u64) -> Result<Arc<T>, Error> {
-        self.table.read().get(&number).cloned().ok_or_else(|| Error::refused(libc::EBADF, "no such handle"))
+        self.table
+            .read()
+            .get(&number)
+            .cloned()
+            .ok_or_else(|| Error::refused(libc::EBADF, "no such handle"))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<T>> {

@@ -93,11 +93,19 @@ pub(crate) enum HandoverRecord {
     /// A handle whose written bytes were lost with a previous process.
     Lost { handle: u64, ino: InodeId },
     /// The handle through which an owner has locked a file last.
-    Lock { handle: u64, owner: (InodeId, Class, u64) },
+    Lock {
+        handle: u64,
+        owner: (InodeId, Class, u64),
+    },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
     /// A part of the names that an open directory has listed ([`Order`]). The last part is filled up with zeros.
-    Names { handle: u64, first: u64, part: u32, text: [u8; NAMES_BYTES] },
+    Names {
+        handle: u64,
+        first: u64,
+        part: u32,
+        text: [u8; NAMES_BYTES],
+    },
     /// The root of the mount, for `df`.
     Root { ino: InodeId, last: LastAttr },
     /// The space of the cluster, for `df`.
@@ -134,12 +142,22 @@ pub(crate) struct LastAttr {
 
 impl LastAttr {
     pub(crate) fn of(attr: &Attr) -> Self {
-        Self { mode: attr.mode, uid: attr.uid, gid: attr.gid, mtime_ns: attr.mtime_ns }
+        Self {
+            mode: attr.mode,
+            uid: attr.uid,
+            gid: attr.gid,
+            mtime_ns: attr.mtime_ns,
+        }
     }
 
     /// Attributes of an inode without a name. The size is unknown and set to 0.
     fn attr(self, ino: InodeId, version: FileId) -> Attr {
-        let Self { mode, uid, gid, mtime_ns } = self;
+        let Self {
+            mode,
+            uid,
+            gid,
+            mtime_ns,
+        } = self;
         Attr {
             ino,
             kind: FileKind::File,
@@ -159,29 +177,75 @@ impl LastAttr {
 
     /// Attributes of a directory. One name means that the number of its subdirectories is unknown.
     fn directory(self, ino: InodeId) -> Attr {
-        Attr { kind: FileKind::Directory, nlink: 1, file_id: None, ..self.attr(ino, FileId([0; 16])) }
+        Attr {
+            kind: FileKind::Directory,
+            nlink: 1,
+            file_id: None,
+            ..self.attr(ino, FileId([0; 16]))
+        }
     }
 }
 
 impl HandoverRecord {
     fn encode(self) -> Record {
-        let (none, unknown) = (None, LastAttr::default());
+        let none = None;
+        let unknown = LastAttr::default();
         let (kind, handle, ino, flag, version, last) = match self {
-            Self::Read { handle, ino, version, is_cached, last } => (READ_KIND, handle, ino, is_cached, version, last),
-            Self::Write { handle, ino, appends, version, last, .. } => {
-                (WRITE_KIND, handle, ino, appends, version, last)
-            }
-            Self::Changes { ino, is_unpublished, is_changed, version, last, .. } => {
-                (CHANGES_KIND, u64::from(is_changed), ino, is_unpublished, version, last)
-            }
+            Self::Read {
+                handle,
+                ino,
+                version,
+                is_cached,
+                last,
+            } => (READ_KIND, handle, ino, is_cached, version, last),
+            Self::Write {
+                handle,
+                ino,
+                appends,
+                version,
+                last,
+                ..
+            } => (WRITE_KIND, handle, ino, appends, version, last),
+            Self::Changes {
+                ino,
+                is_unpublished,
+                is_changed,
+                version,
+                last,
+                ..
+            } => (
+                CHANGES_KIND,
+                u64::from(is_changed),
+                ino,
+                is_unpublished,
+                version,
+                last,
+            ),
             Self::Lost { handle, ino } => (LOST_KIND, handle, ino, false, none, unknown),
-            Self::Lock { handle, owner: (ino, class, _) } => {
-                (LOCK_KIND, handle, ino, class == Class::Record, none, unknown)
-            }
+            Self::Lock {
+                handle,
+                owner: (ino, class, _),
+            } => (
+                LOCK_KIND,
+                handle,
+                ino,
+                class == Class::Record,
+                none,
+                unknown,
+            ),
             Self::Directory { handle, ino } => (DIRECTORY_KIND, handle, ino, false, none, unknown),
-            Self::Names { handle, first, .. } => (NAMES_KIND, handle, InodeId(first), false, none, unknown),
+            Self::Names { handle, first, .. } => {
+                (NAMES_KIND, handle, InodeId(first), false, none, unknown)
+            }
             Self::Root { ino, last } => (ROOT_KIND, 0, ino, false, none, last),
-            Self::Space(space) => (SPACE_KIND, space.capacity_bytes, InodeId(space.used_bytes), false, none, unknown),
+            Self::Space(space) => (
+                SPACE_KIND,
+                space.capacity_bytes,
+                InodeId(space.used_bytes),
+                false,
+                none,
+                unknown,
+            ),
         };
         let mut record = [0; RECORD_BYTES];
         record[..3].copy_from_slice(&[kind, u8::from(flag), u8::from(version.is_some())]);
@@ -194,10 +258,20 @@ impl HandoverRecord {
         record[52..60].copy_from_slice(&last.mtime_ns.to_le_bytes());
         match self {
             // Earlier releases have left this byte 0, and also the flag of a handle for writing.
-            Self::Write { misses_append: more, .. } | Self::Changes { is_only_appended: more, .. } => {
+            Self::Write {
+                misses_append: more,
+                ..
+            }
+            | Self::Changes {
+                is_only_appended: more,
+                ..
+            } => {
                 record[3] = u8::from(more);
             }
-            Self::Lock { owner: (_, _, number), .. } => record[24..32].copy_from_slice(&number.to_le_bytes()),
+            Self::Lock {
+                owner: (_, _, number),
+                ..
+            } => record[24..32].copy_from_slice(&number.to_le_bytes()),
             Self::Names { part, text, .. } => {
                 record[4..8].copy_from_slice(&part.to_le_bytes());
                 record[24..].copy_from_slice(&text);
@@ -214,27 +288,67 @@ impl HandoverRecord {
 
     /// `None` for a record of a newer version of this program.
     fn decode(record: &Record) -> Option<Self> {
-        let number = |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("8 bytes"));
+        let number =
+            |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("8 bytes"));
         let short = |at: usize| u32::from_le_bytes(record[at..at + 4].try_into().expect("4 bytes"));
-        let (flag, more, handle, ino) = (record[1] != 0, record[3] != 0, number(8), InodeId(number(16)));
-        let version = (record[2] != 0).then(|| FileId(record[24..40].try_into().expect("16 bytes")));
-        let last = LastAttr { mode: short(40), uid: short(44), gid: short(48), mtime_ns: number(52).cast_signed() };
+        let flag = record[1] != 0;
+        let more = record[3] != 0;
+        let handle = number(8);
+        let ino = InodeId(number(16));
+        let version =
+            (record[2] != 0).then(|| FileId(record[24..40].try_into().expect("16 bytes")));
+        let last = LastAttr {
+            mode: short(40),
+            uid: short(44),
+            gid: short(48),
+            mtime_ns: number(52).cast_signed(),
+        };
         match record[0] {
-            READ_KIND => Some(Self::Read { handle, ino, version, is_cached: flag, last }),
-            WRITE_KIND => Some(Self::Write { handle, ino, appends: flag, misses_append: more, version, last }),
+            READ_KIND => Some(Self::Read {
+                handle,
+                ino,
+                version,
+                is_cached: flag,
+                last,
+            }),
+            WRITE_KIND => Some(Self::Write {
+                handle,
+                ino,
+                appends: flag,
+                misses_append: more,
+                version,
+                last,
+            }),
             CHANGES_KIND => {
-                let (is_unpublished, is_changed, is_only_appended) = (flag, handle != 0, more);
-                Some(Self::Changes { ino, is_unpublished, is_changed, is_only_appended, version, last })
+                let is_unpublished = flag;
+                let is_changed = handle != 0;
+                let is_only_appended = more;
+                Some(Self::Changes {
+                    ino,
+                    is_unpublished,
+                    is_changed,
+                    is_only_appended,
+                    version,
+                    last,
+                })
             }
             LOST_KIND => Some(Self::Lost { handle, ino }),
             LOCK_KIND => {
                 let class = if flag { Class::Record } else { Class::Whole };
-                Some(Self::Lock { handle, owner: (ino, class, number(24)) })
+                Some(Self::Lock {
+                    handle,
+                    owner: (ino, class, number(24)),
+                })
             }
             DIRECTORY_KIND => Some(Self::Directory { handle, ino }),
             NAMES_KIND => {
                 let text = record[24..].try_into().expect("the rest of the record");
-                Some(Self::Names { handle, first: number(16), part: short(4), text })
+                Some(Self::Names {
+                    handle,
+                    first: number(16),
+                    part: short(4),
+                    text,
+                })
             }
             ROOT_KIND => Some(Self::Root { ino, last }),
             SPACE_KIND => Some(Self::Space(StatFs {
@@ -251,7 +365,10 @@ impl HandoverRecord {
 
 /// Decodes the records that were found in the ledger.
 pub(crate) fn decode_all(found: Found) -> Vec<(HandoverRecord, Entry)> {
-    found.into_iter().filter_map(|(entry, record)| Some((HandoverRecord::decode(&record)?, entry))).collect()
+    found
+        .into_iter()
+        .filter_map(|(entry, record)| Some((HandoverRecord::decode(&record)?, entry)))
+        .collect()
 }
 
 /// Keeps a record in the log; dropping it removes the record. Empty if the mount has no ledger.
@@ -284,7 +401,11 @@ impl HandoverLog {
 
     /// Adds a record.
     pub(crate) fn add(&self, record: HandoverRecord) -> Result<HandoverEntry, Error> {
-        let entry = self.0.as_ref().map(|ledger| ledger.put(&record.encode())).transpose();
+        let entry = self
+            .0
+            .as_ref()
+            .map(|ledger| ledger.put(&record.encode()))
+            .transpose();
         entry.map(HandoverEntry).map_err(|error: io::Error| {
             tracing::warn!(%error, "a file cannot be opened or locked, since there is no memory for its record");
             Error::refused(libc::ENOMEM, "no memory for the record of an open file")
@@ -306,64 +427,125 @@ impl HandoverLog {
 impl<B: Backend> Fs<B> {
     /// Continues with the open files and directories of the previous process. New handles get numbers from `first` on.
     /// `is_orderly` tells whether that process left in good order.
-    pub(crate) fn inherit(&self, records: Vec<(HandoverRecord, Entry)>, first: u64, is_orderly: bool) {
+    pub(crate) fn inherit(
+        &self,
+        records: Vec<(HandoverRecord, Entry)>,
+        first: u64,
+        is_orderly: bool,
+    ) {
         self.handles.continue_at(first);
         self.dirs.continue_at(first);
         let written: HashMap<InodeId, Written> = records
             .iter()
             .filter_map(|(record, _)| match *record {
-                HandoverRecord::Changes { ino, is_unpublished, is_changed, is_only_appended, version, last } => {
+                HandoverRecord::Changes {
+                    ino,
+                    is_unpublished,
+                    is_changed,
+                    is_only_appended,
+                    version,
+                    last,
+                } => {
                     let loss = match (is_unpublished, is_only_appended && version.is_some()) {
                         (false, _) => Loss::None,
                         (true, true) => Loss::Appended,
                         (true, false) => Loss::Content,
                     };
-                    Some((ino, Written { loss, is_changed, version, last }))
+                    Some((
+                        ino,
+                        Written {
+                            loss,
+                            is_changed,
+                            version,
+                            last,
+                        },
+                    ))
                 }
                 _ => None,
             })
             .collect();
         let loss = |ino: InodeId| written.get(&ino).map_or(Loss::None, |written| written.loss);
         // A process that died may have recorded only some of the names.
-        let mut orders = if is_orderly { listed(&records) } else { BTreeMap::new() };
+        let mut orders = if is_orderly {
+            listed(&records)
+        } else {
+            BTreeMap::new()
+        };
         let mut changes = Vec::new();
         for (record, entry) in records {
             match record {
                 HandoverRecord::Names { .. } => {}
                 HandoverRecord::Root { ino, last } => {
-                    *self.df.root.lock() = (Some(last.directory(ino)), HandoverEntry::inherited(entry));
+                    *self.df.root.lock() =
+                        (Some(last.directory(ino)), HandoverEntry::inherited(entry));
                 }
-                HandoverRecord::Space(space) => *self.df.space.lock() = (space, HandoverEntry::inherited(entry)),
+                HandoverRecord::Space(space) => {
+                    *self.df.space.lock() = (space, HandoverEntry::inherited(entry))
+                }
                 HandoverRecord::Directory { handle, ino } => {
                     let order = orders.remove(&handle).unwrap_or_default();
                     self.inherit_dir((ino, handle), order, HandoverEntry::inherited(entry));
                 }
                 HandoverRecord::Lock { handle, owner } => {
-                    self.lock_owners.lock().inherit(handle, owner, HandoverEntry::inherited(entry));
+                    self.lock_owners
+                        .lock()
+                        .inherit(handle, owner, HandoverEntry::inherited(entry));
                 }
                 HandoverRecord::Changes { .. } => changes.push(entry),
-                HandoverRecord::Read { handle, ino, version: None, .. } if loss(ino) != Loss::None => {
+                HandoverRecord::Read {
+                    handle,
+                    ino,
+                    version: None,
+                    ..
+                } if loss(ino) != Loss::None => {
                     self.inherit_lost(handle, ino, entry);
                 }
-                HandoverRecord::Write { handle, ino, appends, .. }
-                    if loss(ino) == Loss::Content || loss(ino) == Loss::Appended && !appends =>
-                {
+                HandoverRecord::Write {
+                    handle,
+                    ino,
+                    appends,
+                    ..
+                } if loss(ino) == Loss::Content || loss(ino) == Loss::Appended && !appends => {
                     self.inherit_lost(handle, ino, entry);
                 }
                 HandoverRecord::Lost { handle, ino } => self.inherit_lost(handle, ino, entry),
-                HandoverRecord::Read { handle, ino, version, is_cached, last } => {
-                    let inherited = version.map(|version| self.inherit_version(ino, version, last, is_cached));
+                HandoverRecord::Read {
+                    handle,
+                    ino,
+                    version,
+                    is_cached,
+                    last,
+                } => {
+                    let inherited =
+                        version.map(|version| self.inherit_version(ino, version, last, is_cached));
                     self.inherit_reader(handle, ino, inherited, entry);
                 }
-                HandoverRecord::Write { handle, ino, appends, misses_append, version, last } => {
+                HandoverRecord::Write {
+                    handle,
+                    ino,
+                    appends,
+                    misses_append,
+                    version,
+                    last,
+                } => {
                     // Who has read a version goes on with it, unless somebody on this mount has written since.
-                    let latest = written.get(&ino).filter(|written| written.is_changed || version.is_none());
-                    let (version, last) = latest.map_or((version, last), |latest| (latest.version, latest.last));
+                    let latest = written
+                        .get(&ino)
+                        .filter(|written| written.is_changed || version.is_none());
+                    let (version, last) =
+                        latest.map_or((version, last), |latest| (latest.version, latest.last));
                     let inode = self.inodes.acquire(ino, Role::Write);
                     self.pages.lock().soil(ino);
                     let recorded = HandoverEntry::inherited(entry);
                     let misses_append = misses_append || loss(ino) == Loss::Appended;
-                    recorded.set(HandoverRecord::Write { handle, ino, appends, misses_append, version, last });
+                    recorded.set(HandoverRecord::Write {
+                        handle,
+                        ino,
+                        appends,
+                        misses_append,
+                        version,
+                        last,
+                    });
                     if misses_append {
                         tracing::warn!(
                             ino = ino.0,
@@ -372,13 +554,29 @@ impl<B: Backend> Fs<B> {
                              appended from now on is kept"
                         );
                         let lost = "what was appended was lost when the process that served the mount ended";
-                        inode.set_failed(handle, WriteOffset::End, &Error::refused(libc::EIO, lost));
+                        inode.set_failed(
+                            handle,
+                            WriteOffset::End,
+                            &Error::refused(libc::EIO, lost),
+                        );
                     }
                     if let Some(version) = version {
-                        inode.keep_inherited(handle, self.inherit_version(ino, version, last, false));
+                        inode.keep_inherited(
+                            handle,
+                            self.inherit_version(ino, version, last, false),
+                        );
                     }
                     let changers = Changers::default();
-                    self.handles.insert(handle, Handle::Write { inode, changers, number: handle, appends, recorded });
+                    self.handles.insert(
+                        handle,
+                        Handle::Write {
+                            inode,
+                            changers,
+                            number: handle,
+                            appends,
+                            recorded,
+                        },
+                    );
                 }
             }
         }
@@ -386,11 +584,28 @@ impl<B: Backend> Fs<B> {
         drop(changes);
     }
 
-    fn inherit_version(&self, ino: InodeId, version: FileId, last: LastAttr, is_cached: bool) -> Inherited<B> {
-        Inherited { last: last.attr(ino, version), version, is_cached, _pin: self.backend.pin(version) }
+    fn inherit_version(
+        &self,
+        ino: InodeId,
+        version: FileId,
+        last: LastAttr,
+        is_cached: bool,
+    ) -> Inherited<B> {
+        Inherited {
+            last: last.attr(ino, version),
+            version,
+            is_cached,
+            _pin: self.backend.pin(version),
+        }
     }
 
-    fn inherit_reader(&self, handle: u64, ino: InodeId, inherited: Option<Inherited<B>>, entry: Entry) {
+    fn inherit_reader(
+        &self,
+        handle: u64,
+        ino: InodeId,
+        inherited: Option<Inherited<B>>,
+        entry: Entry,
+    ) {
         let inode = self.inodes.acquire(ino, Role::Read);
         if let Some(inherited) = inherited.as_ref().filter(|inherited| inherited.is_cached) {
             // The kernel has cached pages of this version, and will cache more.
@@ -399,8 +614,17 @@ impl<B: Backend> Fs<B> {
         let recorded = HandoverEntry::inherited(entry);
         let is_unconfirmed = AtomicBool::new(false);
         let version = OnceLock::new();
-        self.handles
-            .insert(handle, Handle::Read { inode, version, is_unconfirmed, inherited, number: handle, recorded });
+        self.handles.insert(
+            handle,
+            Handle::Read {
+                inode,
+                version,
+                is_unconfirmed,
+                inherited,
+                number: handle,
+                recorded,
+            },
+        );
     }
 
     fn inherit_lost(&self, handle: u64, ino: InodeId, entry: Entry) {
@@ -413,7 +637,13 @@ impl<B: Backend> Fs<B> {
             handle,
             "what was written to a file and not published is lost: its handle answers EIO"
         );
-        self.handles.insert(handle, Handle::Lost { inode, _recorded: recorded });
+        self.handles.insert(
+            handle,
+            Handle::Lost {
+                inode,
+                _recorded: recorded,
+            },
+        );
     }
 }
 
@@ -421,19 +651,36 @@ impl<B: Backend> Fs<B> {
 fn listed(records: &[(HandoverRecord, Entry)]) -> BTreeMap<u64, Order> {
     let mut parts = BTreeMap::new();
     for (record, _) in records {
-        if let HandoverRecord::Names { handle, first, part, text } = record {
+        if let HandoverRecord::Names {
+            handle,
+            first,
+            part,
+            text,
+        } = record
+        {
             parts.insert((*handle, *part), (*first, text));
         }
     }
     let mut texts: BTreeMap<u64, (u64, Vec<u8>)> = BTreeMap::new();
     for ((handle, _), (first, text)) in parts {
-        texts.entry(handle).or_insert((first, Vec::new())).1.extend(text);
+        texts
+            .entry(handle)
+            .or_insert((first, Vec::new()))
+            .1
+            .extend(text);
     }
     let order = |(first, mut text): (u64, Vec<u8>)| {
-        text.truncate(text.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+        text.truncate(
+            text.iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1),
+        );
         Order::of(first, text)
     };
-    texts.into_iter().map(|(handle, text)| (handle, order(text))).collect()
+    texts
+        .into_iter()
+        .map(|(handle, text)| (handle, order(text)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -443,10 +690,27 @@ mod tests {
     #[test]
     fn records_can_be_decoded() {
         let ino = InodeId(77);
-        let last = LastAttr { mode: 0o4755, uid: u32::MAX, gid: 2, mtime_ns: -5 };
+        let last = LastAttr {
+            mode: 0o4755,
+            uid: u32::MAX,
+            gid: 2,
+            mtime_ns: -5,
+        };
         for record in [
-            HandoverRecord::Read { handle: 5, ino, version: Some(FileId([3; 16])), is_cached: true, last },
-            HandoverRecord::Read { handle: 5, ino, version: None, is_cached: false, last: LastAttr::default() },
+            HandoverRecord::Read {
+                handle: 5,
+                ino,
+                version: Some(FileId([3; 16])),
+                is_cached: true,
+                last,
+            },
+            HandoverRecord::Read {
+                handle: 5,
+                ino,
+                version: None,
+                is_cached: false,
+                last: LastAttr::default(),
+            },
             HandoverRecord::Write {
                 handle: u64::MAX,
                 ino,
@@ -455,7 +719,14 @@ mod tests {
                 version: Some(FileId([3; 16])),
                 last,
             },
-            HandoverRecord::Write { handle: 5, ino, appends: false, misses_append: true, version: None, last },
+            HandoverRecord::Write {
+                handle: 5,
+                ino,
+                appends: false,
+                misses_append: true,
+                version: None,
+                last,
+            },
             HandoverRecord::Changes {
                 ino,
                 is_unpublished: true,
@@ -472,11 +743,25 @@ mod tests {
                 version: None,
                 last,
             },
-            HandoverRecord::Lost { handle: 1 << 40, ino },
-            HandoverRecord::Lock { handle: 6, owner: (ino, Class::Record, u64::MAX) },
-            HandoverRecord::Lock { handle: 6, owner: (ino, Class::Whole, 1) },
+            HandoverRecord::Lost {
+                handle: 1 << 40,
+                ino,
+            },
+            HandoverRecord::Lock {
+                handle: 6,
+                owner: (ino, Class::Record, u64::MAX),
+            },
+            HandoverRecord::Lock {
+                handle: 6,
+                owner: (ino, Class::Whole, 1),
+            },
             HandoverRecord::Directory { handle: 7, ino },
-            HandoverRecord::Names { handle: 7, first: 1 << 33, part: 9, text: [b'n'; NAMES_BYTES] },
+            HandoverRecord::Names {
+                handle: 7,
+                first: 1 << 33,
+                part: 9,
+                text: [b'n'; NAMES_BYTES],
+            },
             HandoverRecord::Root { ino, last },
             HandoverRecord::Space(StatFs {
                 capacity_bytes: 1,

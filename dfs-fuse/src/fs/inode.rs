@@ -243,7 +243,9 @@ impl<B: Backend> OpenInode<B> {
     fn is_written_unheld(&self) -> bool {
         let state = self.state();
         let is_unheld = |writer: &B::Writer| !writer.is_held() && writer.failure().is_none();
-        state.write_handles > 0 && !state.is_removed && state.writer.as_ref().is_none_or(|writer| is_unheld(writer))
+        state.write_handles > 0
+            && !state.is_removed
+            && state.writer.as_ref().is_none_or(|writer| is_unheld(writer))
     }
 
     /// The version that a handle reads, if it is fixed.
@@ -264,19 +266,25 @@ impl<B: Backend> OpenInode<B> {
 
     /// Forgets the versions that handles read in a previous process.
     fn forget_inherited(&self) {
-        self.versions.lock().retain(|_, kept| !matches!(kept, Kept::Inherited(_)));
+        self.versions
+            .lock()
+            .retain(|_, kept| !matches!(kept, Kept::Inherited(_)));
     }
 
     /// Keeps the version that a handle read in a previous process.
     pub(crate) fn keep_inherited(&self, handle: u64, inherited: Inherited<B>) {
-        self.versions.lock().insert(handle, Kept::Inherited(inherited));
+        self.versions
+            .lock()
+            .insert(handle, Kept::Inherited(inherited));
     }
 
     /// Lets a handle read this version until somebody writes. Has no effect if there is a writer, which all handles
     /// share, unless this handle has read a version in a previous process.
     pub(crate) fn keep_version(&self, handle: u64, version: Arc<B::Reader>) {
         let mut versions = self.versions.lock();
-        if matches!(versions.get(&handle), Some(Kept::Inherited(_))) || self.state().writer.is_none() {
+        if matches!(versions.get(&handle), Some(Kept::Inherited(_)))
+            || self.state().writer.is_none()
+        {
             versions.insert(handle, Kept::Open(version));
         }
     }
@@ -309,7 +317,10 @@ impl<B: Backend> OpenInode<B> {
     /// `reader`, which was requested at `asked`.
     pub(crate) fn share(&self, reader: Arc<B::Reader>, asked: Mark) -> Arc<Version<B::Reader>> {
         let mut cached = self.cached.lock();
-        if let Some(version) = cached.upgrade().filter(|version| version.id() == reader.layout().file_id()) {
+        if let Some(version) = cached
+            .upgrade()
+            .filter(|version| version.id() == reader.layout().file_id())
+        {
             return version;
         }
         let version = Arc::new(Version::new(reader, true, asked));
@@ -333,7 +344,10 @@ impl<B: Backend> OpenInode<B> {
         state.changes.begun += 1;
         state.changes.non_appends += u64::from(!appends);
         state.tell_successor(self.ino);
-        Changing { inode: self, appends }
+        Changing {
+            inode: self,
+            appends,
+        }
     }
 
     /// Notes that the file was created by a program that does not append with `O_APPEND`.
@@ -378,7 +392,10 @@ impl<B: Backend> OpenInode<B> {
         deferred.mode = change.mode.or(deferred.mode);
         deferred.uid = change.uid.or(deferred.uid);
         deferred.gid = change.gid.or(deferred.gid);
-        deferred.atime = change.atime.map(|time| SetTime::At(at(time))).or(deferred.atime);
+        deferred.atime = change
+            .atime
+            .map(|time| SetTime::At(at(time)))
+            .or(deferred.atime);
         state.mtime_ns = change.mtime.map(at).or(state.mtime_ns);
         state.attr.clone().map(|attr| state.patch(attr))
     }
@@ -399,7 +416,10 @@ impl<B: Backend> OpenInode<B> {
         });
         let is_beaten = state.is_beaten && !state.is_touched;
         (writer.is_dirty() && !state.is_removed && !is_beaten).then_some(Unpublished {
-            set: SetAttr { mtime, ..state.deferred },
+            set: SetAttr {
+                mtime,
+                ..state.deferred
+            },
             is_untouched: !state.is_touched,
             has_only_killed: state.authors.has_only_killed(),
             may_end: state.has_known_name && state.write_handles == 1,
@@ -450,7 +470,8 @@ impl<B: Backend> OpenInode<B> {
         state.count_published();
         // A write that has begun since belongs to the next publication, together with its time.
         if state.changes.in_progress == 0 && state.changes.begun == published.changes {
-            (state.is_touched, state.is_rewritten) = (false, false);
+            state.is_touched = false;
+            state.is_rewritten = false;
             state.mtime_ns = None;
             state.changed_ns = None;
             state.authors = Authors::default();
@@ -512,7 +533,8 @@ impl<B: Backend> OpenInode<B> {
     /// The last attributes from the cluster, if there are unpublished changes and they were fetched within `age_max`.
     pub(crate) fn live_attr(&self, age_max: Duration) -> Option<Attr> {
         let state = self.state();
-        let is_recent = state.is_being_changed() && state.fetched.is_some_and(|at| at.elapsed() <= age_max);
+        let is_recent =
+            state.is_being_changed() && state.fetched.is_some_and(|at| at.elapsed() <= age_max);
         state.attr.clone().filter(|_| is_recent)
     }
 
@@ -562,7 +584,11 @@ impl<W: VersionWriter> State<W> {
     /// Records for the next process whether there are unpublished changes, and what was published before them.
     fn tell_successor(&mut self, ino: InodeId) {
         let record = self.changes_record(ino);
-        if let Some((recorded, entry)) = self.recorded.as_mut().filter(|(recorded, _)| *recorded != record) {
+        if let Some((recorded, entry)) = self
+            .recorded
+            .as_mut()
+            .filter(|(recorded, _)| *recorded != record)
+        {
             entry.set(record);
             *recorded = record;
         }
@@ -571,9 +597,17 @@ impl<W: VersionWriter> State<W> {
     /// A change in progress counts as unpublished.
     fn changes_record(&self, ino: InodeId) -> HandoverRecord {
         let is_unpublished = self.changes.in_progress > 0 || self.is_being_changed();
-        let (is_changed, is_only_appended) = (self.changes.begun > 0, self.is_only_appended());
+        let is_changed = self.changes.begun > 0;
+        let is_only_appended = self.is_only_appended();
         let last = self.attr.as_ref().map(LastAttr::of).unwrap_or_default();
-        HandoverRecord::Changes { ino, is_unpublished, is_changed, is_only_appended, version: self.base, last }
+        HandoverRecord::Changes {
+            ino,
+            is_unpublished,
+            is_changed,
+            is_only_appended,
+            version: self.base,
+            last,
+        }
     }
 
     /// Whether everything unpublished was appended with `O_APPEND`.
@@ -584,12 +618,17 @@ impl<W: VersionWriter> State<W> {
     /// Notes that the writer has published `version`. Who has read the content before can go on with it.
     fn follow(&mut self, version: Option<FileId>) {
         let before = std::mem::replace(&mut self.base, version);
-        self.reading.values_mut().filter(|read| **read == before).for_each(|read| *read = version);
+        self.reading
+            .values_mut()
+            .filter(|read| **read == before)
+            .for_each(|read| *read = version);
     }
 
     /// Forgets the changes of a writer that was removed or replaced.
     fn forget_changes(&mut self) {
-        (self.is_touched, self.is_cut, self.is_rewritten) = (false, false, false);
+        self.is_touched = false;
+        self.is_cut = false;
+        self.is_rewritten = false;
         self.changes.non_appends_published = self.changes.non_appends;
         self.is_saved = false;
         self.authors = Authors::default();
@@ -637,14 +676,20 @@ impl<W: VersionWriter> State<W> {
 }
 
 /// Opens the published version of `ino`; `None` if there is none.
-pub(crate) async fn open_published<B: Backend>(backend: &B, ino: InodeId) -> Result<Option<B::Reader>, Error> {
+pub(crate) async fn open_published<B: Backend>(
+    backend: &B,
+    ino: InodeId,
+) -> Result<Option<B::Reader>, Error> {
     match backend.open_reader(ino).await {
         Ok(reader) => Ok(Some(reader)),
         Err(error) => {
             let error = Error::from(error);
             // A file that was never published has attributes but no layout.
             let is_empty = error.is_not_found()
-                && backend.getattr(ino).await.is_ok_and(|attr| attr.file_id.is_none() && attr.size == 0);
+                && backend
+                    .getattr(ino)
+                    .await
+                    .is_ok_and(|attr| attr.file_id.is_none() && attr.size == 0);
             if is_empty { Ok(None) } else { Err(error) }
         }
     }
@@ -659,7 +704,11 @@ pub(crate) struct OpenInodes<B: Backend> {
 
 impl<B: Backend> OpenInodes<B> {
     pub(crate) fn new(handover_log: HandoverLog, clock: Arc<ClusterClock>) -> Self {
-        Self { table: Mutex::new(HashMap::new()), handover_log, clock }
+        Self {
+            table: Mutex::new(HashMap::new()),
+            handover_log,
+            clock,
+        }
     }
 
     pub(crate) fn get(&self, ino: InodeId) -> Option<Arc<OpenInode<B>>> {
@@ -670,7 +719,13 @@ impl<B: Backend> OpenInodes<B> {
     /// [`OpenInodes::sweep`].
     pub(crate) fn acquire(&self, ino: InodeId, role: Role) -> Arc<OpenInode<B>> {
         let mut table = self.table.lock();
-        let new = || Arc::new(OpenInode::new(ino, self.handover_log.clone(), Arc::clone(&self.clock)));
+        let new = || {
+            Arc::new(OpenInode::new(
+                ino,
+                self.handover_log.clone(),
+                Arc::clone(&self.clock),
+            ))
+        };
         let inode = table.entry(ino).or_insert_with(new);
         {
             let mut state = inode.state();
@@ -695,7 +750,8 @@ impl<B: Backend> OpenInodes<B> {
         state.write_handles -= 1;
         if state.write_handles == 0 {
             // Makes readers drop the pages that they shared with the mapping.
-            state.mapping.foreign_faults += i64::from(state.mapping.is_mapped && state.writer.is_some());
+            state.mapping.foreign_faults +=
+                i64::from(state.mapping.is_mapped && state.writer.is_some());
             state.mapping.end();
         }
         state.write_handles == 0
@@ -707,7 +763,9 @@ impl<B: Backend> OpenInodes<B> {
         let state = inode.state();
         if state.write_handles == 0
             && state.read_handles == 0
-            && table.get(&inode.ino).is_some_and(|current| Arc::ptr_eq(current, inode))
+            && table
+                .get(&inode.ino)
+                .is_some_and(|current| Arc::ptr_eq(current, inode))
         {
             drop(state);
             table.remove(&inode.ino);
@@ -724,7 +782,12 @@ impl<B: Backend> OpenInodes<B> {
 
     /// Inodes that are open for writing but unknown to the cluster as such.
     pub(crate) fn unheld(&self) -> Vec<Arc<OpenInode<B>>> {
-        self.table.lock().values().filter(|inode| inode.is_written_unheld()).cloned().collect()
+        self.table
+            .lock()
+            .values()
+            .filter(|inode| inode.is_written_unheld())
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn all(&self) -> Vec<InodeId> {

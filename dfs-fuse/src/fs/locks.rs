@@ -48,13 +48,14 @@ impl LockOwners {
             return Ok(());
         }
         let record = HandoverRecord::Lock { handle, owner };
-        let recorded = match before.and_then(|before| self.by_handle.get_mut(&before)?.remove(&owner)) {
-            Some(recorded) => {
-                recorded.set(record);
-                recorded
-            }
-            None => log.add(record)?,
-        };
+        let recorded =
+            match before.and_then(|before| self.by_handle.get_mut(&before)?.remove(&owner)) {
+                Some(recorded) => {
+                    recorded.set(record);
+                    recorded
+                }
+                None => log.add(record)?,
+            };
         self.inherit(handle, owner, recorded);
         Ok(())
     }
@@ -62,7 +63,10 @@ impl LockOwners {
     /// Continues with an owner that is already recorded.
     pub(super) fn inherit(&mut self, handle: u64, owner: Owner, recorded: HandoverEntry) {
         self.last.insert(owner, handle);
-        self.by_handle.entry(handle).or_default().insert(owner, recorded);
+        self.by_handle
+            .entry(handle)
+            .or_default()
+            .insert(owner, recorded);
     }
 
     /// Whether anybody has locked the file on this mount.
@@ -79,7 +83,14 @@ impl LockOwners {
 
 /// A request that covers all locks of an owner in one class.
 fn everything(class: Class, owner: u64) -> LockRequest {
-    LockRequest { class, owner, kind: Kind::Shared, start: 0, end: RANGE_END, pid: 0 }
+    LockRequest {
+        class,
+        owner,
+        kind: Kind::Shared,
+        start: 0,
+        end: RANGE_END,
+        pid: 0,
+    }
 }
 
 /// Set in lock ids that stand for a name and not for an inode.
@@ -99,18 +110,27 @@ pub(crate) fn left_name_locks(held: &[Owner]) -> impl Iterator<Item = (InodeId, 
 }
 
 fn busy() -> Error {
-    Error::refused(libc::EAGAIN, "somebody has locked the file that has its name now")
+    Error::refused(
+        libc::EAGAIN,
+        "somebody has locked the file that has its name now",
+    )
 }
 
 fn replaced() -> Error {
-    Error::refused(libc::ESTALE, "another mount has made this file at the same moment: open it again")
+    Error::refused(
+        libc::ESTALE,
+        "another mount has made this file at the same moment: open it again",
+    )
 }
 
 /// A new leader grants no locks until all clients have reported theirs, and those that have died delay it until their
 /// sessions end. For programs the file is locked until then: they are prepared for that, but not for EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code {
-        ErrorCode::Overloaded => Error::refused(libc::EAGAIN, "the new leader does not know all locks yet: try again"),
+        ErrorCode::Overloaded => Error::refused(
+            libc::EAGAIN,
+            "the new leader does not know all locks yet: try again",
+        ),
         _ => error.into(),
     }
 }
@@ -127,14 +147,23 @@ impl<B: Backend> Fs<B> {
         given_up: &AtomicBool,
     ) -> Result<(), Error> {
         // Noted before the lock is taken, so that it is always released.
-        self.lock_owners.lock().add(&self.handover_log, handle, (ino, request.class, request.owner))?;
+        self.lock_owners.lock().add(
+            &self.handover_log,
+            handle,
+            (ino, request.class, request.owner),
+        )?;
         if let Some(inode) = self.inodes.get(ino) {
             if inode.is_lost() {
                 return Err(replaced());
             }
-            let name = if inode.is_unpublished_writer() { self.pending.lock().of(ino) } else { None };
+            let name = if inode.is_unpublished_writer() {
+                self.pending.lock().of(ino)
+            } else {
+                None
+            };
             if let Some(name) = name {
-                self.show(handle, &inode, name, request, wait, given_up).await?;
+                self.show(handle, &inode, name, request, wait, given_up)
+                    .await?;
             }
         }
         self.take(ino, request, wait, given_up).await?;
@@ -144,8 +173,10 @@ impl<B: Backend> Fs<B> {
             // closes the file: it may have had a part of it before. But if it has lost all it had, it has nothing to unlock.
             Ok(Handle::Write { inode, .. }) => {
                 let has_lost_lock = self.backend.has_lost_lock(ino, request);
-                let (outcome, ()) =
-                    tokio::join!(inode.catch_up(&self.backend, handle, has_lost_lock), self.coherence.catch_up());
+                let (outcome, ()) = tokio::join!(
+                    inode.catch_up(&self.backend, handle, has_lost_lock),
+                    self.coherence.catch_up()
+                );
                 if let Ok(open) = &open {
                     open.record_version();
                 }
@@ -173,14 +204,19 @@ impl<B: Backend> Fs<B> {
         wait: bool,
         given_up: &AtomicBool,
     ) -> Result<(), Error> {
-        let (name_lock, turn) = (
-            name_lock(parent, &name),
-            LockRequest { kind: Kind::Exclusive, ..everything(Class::Whole, request.owner) },
-        );
+        let name_lock = name_lock(parent, &name);
+        let turn = LockRequest {
+            kind: Kind::Exclusive,
+            ..everything(Class::Whole, request.owner)
+        };
         // Held only until the file is published.
         self.take(name_lock, turn, true, given_up).await?;
         let shown = async {
-            let other = self.backend.lookup_published(parent, &name).await?.filter(|other| other.ino != inode.ino);
+            let other = self
+                .backend
+                .lookup_published(parent, &name)
+                .await?
+                .filter(|other| other.ino != inode.ino);
             let was_beaten = inode.set_beaten(other.is_some());
             match other {
                 None => {
@@ -195,7 +231,10 @@ impl<B: Backend> Fs<B> {
                 // Whoever has published the other file is about to lock it, so the first attempt fails with EAGAIN,
                 // like every attempt while that file is locked. After that, ESTALE makes the program open the other
                 // file.
-                Some(other) if !wait && (!was_beaten || self.test_lock(other.ino, request).await?.is_some()) => {
+                Some(other)
+                    if !wait
+                        && (!was_beaten || self.test_lock(other.ino, request).await?.is_some()) =>
+                {
                     Err(busy())
                 }
                 Some(_) => Err(replaced()),
@@ -206,25 +245,43 @@ impl<B: Backend> Fs<B> {
         shown
     }
 
-    async fn take(&self, ino: InodeId, request: LockRequest, wait: bool, given_up: &AtomicBool) -> Result<(), Error> {
+    async fn take(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        wait: bool,
+        given_up: &AtomicBool,
+    ) -> Result<(), Error> {
         loop {
             match self.backend.take_lock(ino, request, wait).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(_)) if !wait => return Err(Error::refused(libc::EAGAIN, "somebody else has the lock")),
+                Ok(Some(_)) if !wait => {
+                    return Err(Error::refused(libc::EAGAIN, "somebody else has the lock"));
+                }
                 Ok(Some(_)) => {}
                 // A caller that waits for a lock waits for that too.
                 Err(error) if wait && error.code == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),
             }
             if given_up.load(Ordering::Relaxed) {
-                return Err(Error::refused(libc::EINTR, "nobody waits for the lock any more"));
+                return Err(Error::refused(
+                    libc::EINTR,
+                    "nobody waits for the lock any more",
+                ));
             }
         }
     }
 
     /// Returns a lock that conflicts with `request`.
-    pub(crate) async fn test_lock(&self, ino: InodeId, request: LockRequest) -> Result<Option<Lock>, Error> {
-        self.backend.test_lock(ino, request).await.map_err(lock_error)
+    pub(crate) async fn test_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<Option<Lock>, Error> {
+        self.backend
+            .test_lock(ino, request)
+            .await
+            .map_err(lock_error)
     }
 
     /// Releases the locks of the owner in the range of `request`.
@@ -234,7 +291,12 @@ impl<B: Backend> Fs<B> {
 
     /// Releases the record locks of a process that closes the file, whichever descriptor they were taken through.
     pub(crate) async fn unlock_records(&self, ino: InodeId, owner: u64) {
-        if self.lock_owners.lock().last.contains_key(&(ino, Class::Record, owner)) {
+        if self
+            .lock_owners
+            .lock()
+            .last
+            .contains_key(&(ino, Class::Record, owner))
+        {
             self.leave_behind(ino, owner);
             self.unlock(ino, everything(Class::Record, owner)).await;
         }
@@ -242,7 +304,12 @@ impl<B: Backend> Fs<B> {
 
     /// Releases the locks taken through a handle that is being closed.
     pub(crate) async fn unlock_handle(&self, handle: u64) {
-        let owners = self.lock_owners.lock().by_handle.remove(&handle).unwrap_or_default();
+        let owners = self
+            .lock_owners
+            .lock()
+            .by_handle
+            .remove(&handle)
+            .unwrap_or_default();
         if let Ok(open) = self.handles.get(handle) {
             // What a killed process has written through it must count as left behind before others get the lock.
             open.inode().forget_handle(handle);

@@ -22,7 +22,10 @@ pub(crate) struct Names {
 impl Names {
     /// Adds `ino`, which was created as `name`.
     pub(crate) fn insert(&mut self, parent: InodeId, name: &[u8], ino: InodeId) {
-        self.by_parent.entry(parent).or_default().insert(name.to_vec(), ino);
+        self.by_parent
+            .entry(parent)
+            .or_default()
+            .insert(name.to_vec(), ino);
         self.by_ino.insert(ino, (parent, name.to_vec()));
     }
 
@@ -46,7 +49,12 @@ impl Names {
     }
 
     /// Renames `from` to `to`, or swaps them with `exchange`. Returns the inode that was replaced.
-    pub(crate) fn rename(&mut self, from: (InodeId, &[u8]), to: (InodeId, &[u8]), exchange: bool) -> Option<InodeId> {
+    pub(crate) fn rename(
+        &mut self,
+        from: (InodeId, &[u8]),
+        to: (InodeId, &[u8]),
+        exchange: bool,
+    ) -> Option<InodeId> {
         let moved = self.remove(from.0, from.1);
         let replaced = self.remove(to.0, to.1);
         if let Some(ino) = moved {
@@ -62,14 +70,28 @@ impl Names {
     }
 
     /// Names in `parent` after `after` and up to `last` (`None`: to the end), in byte order.
-    pub(crate) fn between(&self, parent: InodeId, after: &[u8], last: Option<&[u8]>) -> Vec<(Vec<u8>, InodeId)> {
-        let Some(names) = self.by_parent.get(&parent) else { return Vec::new() };
-        let lower = if after.is_empty() { Bound::Unbounded } else { Bound::Excluded(after) };
+    pub(crate) fn between(
+        &self,
+        parent: InodeId,
+        after: &[u8],
+        last: Option<&[u8]>,
+    ) -> Vec<(Vec<u8>, InodeId)> {
+        let Some(names) = self.by_parent.get(&parent) else {
+            return Vec::new();
+        };
+        let lower = if after.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Excluded(after)
+        };
         let upper = last.map_or(Bound::Unbounded, Bound::Included);
         if last.is_some_and(|last| last <= after) {
             return Vec::new();
         }
-        names.range::<[u8], _>((lower, upper)).map(|(name, ino)| (name.clone(), *ino)).collect()
+        names
+            .range::<[u8], _>((lower, upper))
+            .map(|(name, ino)| (name.clone(), *ino))
+            .collect()
     }
 
     /// Whether the directory contains any of the names.
@@ -94,7 +116,11 @@ mod tests {
     const DIR: InodeId = InodeId(1);
 
     fn names(pending: &Names, after: &[u8], last: Option<&[u8]>) -> Vec<Vec<u8>> {
-        pending.between(DIR, after, last).into_iter().map(|(name, _)| name).collect()
+        pending
+            .between(DIR, after, last)
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect()
     }
 
     #[test]
@@ -117,9 +143,18 @@ mod tests {
         pending.insert(DIR, b"a", InodeId(2));
         pending.insert(DIR, b"b", InodeId(3));
         assert_eq!(pending.rename((DIR, b"a"), (DIR, b"b"), true), None);
-        assert_eq!(pending.between(DIR, b"", None), [(b"a".to_vec(), InodeId(3)), (b"b".to_vec(), InodeId(2))]);
-        assert_eq!(pending.rename((DIR, b"a"), (DIR, b"b"), false), Some(InodeId(2)));
-        assert_eq!(pending.between(DIR, b"", None), [(b"b".to_vec(), InodeId(3))]);
+        assert_eq!(
+            pending.between(DIR, b"", None),
+            [(b"a".to_vec(), InodeId(3)), (b"b".to_vec(), InodeId(2))]
+        );
+        assert_eq!(
+            pending.rename((DIR, b"a"), (DIR, b"b"), false),
+            Some(InodeId(2))
+        );
+        assert_eq!(
+            pending.between(DIR, b"", None),
+            [(b"b".to_vec(), InodeId(3))]
+        );
         assert_eq!(pending.remove(DIR, b"b"), Some(InodeId(3)));
         assert!(pending.by_ino.is_empty() && pending.by_parent.is_empty());
     }

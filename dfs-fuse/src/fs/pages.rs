@@ -58,12 +58,20 @@ impl Pages {
             return Caching::Bypass;
         }
         *count += 1;
-        if self.owner.get(&ino) == Some(&version) { Caching::Keep } else { Caching::Fresh }
+        if self.owner.get(&ino) == Some(&version) {
+            Caching::Keep
+        } else {
+            Caching::Fresh
+        }
     }
 
     /// Notes a READ through a handle that was opened with [`Caching::Fresh`].
     pub(crate) fn confirm(&mut self, ino: InodeId, version: FileId) {
-        if self.open.get(&ino).is_some_and(|(current, _)| *current == version) {
+        if self
+            .open
+            .get(&ino)
+            .is_some_and(|(current, _)| *current == version)
+        {
             self.owner.put(ino, version);
         }
     }
@@ -100,7 +108,8 @@ impl Pages {
     /// The size that the kernel has for an inode with cached handles, where its last cached page ends. It is `size`,
     /// unless [`Pages::set_size`] was called.
     pub(crate) fn size(&mut self, ino: InodeId, size: u64) -> Option<u64> {
-        self.is_read(ino).then(|| *self.sizes.entry(ino).or_insert(size))
+        self.is_read(ino)
+            .then(|| *self.sizes.entry(ino).or_insert(size))
     }
 
     /// Notes the new size that the kernel has.
@@ -131,7 +140,9 @@ impl Pages {
     /// Whether there are cached handles of another version than `current`. The kernel has one size for each inode, so
     /// its attributes must not be cached then: each handle needs the size of its own version.
     pub(crate) fn is_mixed(&self, ino: InodeId, current: Option<FileId>) -> bool {
-        self.open.get(&ino).is_some_and(|(version, _)| Some(*version) != current)
+        self.open
+            .get(&ino)
+            .is_some_and(|(version, _)| Some(*version) != current)
     }
 }
 
@@ -147,7 +158,11 @@ mod tests {
     fn pages_are_kept_only_once_the_kernel_has_read_through_a_handle() {
         let mut pages = Pages::new();
         assert_eq!(pages.open(INO, ONE), Caching::Fresh);
-        assert_eq!(pages.open(INO, ONE), Caching::Fresh, "the first opener's drop may still be under way");
+        assert_eq!(
+            pages.open(INO, ONE),
+            Caching::Fresh,
+            "the first opener's drop may still be under way"
+        );
         pages.confirm(INO, ONE);
         assert_eq!(pages.open(INO, ONE), Caching::Keep);
         for _ in 0..3 {
@@ -166,7 +181,11 @@ mod tests {
         pages.close(INO, ONE);
         assert_eq!(pages.open(INO, TWO), Caching::Fresh);
         pages.confirm(INO, ONE);
-        assert_eq!(pages.open(INO, TWO), Caching::Fresh, "a late confirmation of the old version does not count");
+        assert_eq!(
+            pages.open(INO, TWO),
+            Caching::Fresh,
+            "a late confirmation of the old version does not count"
+        );
     }
 
     #[test]
@@ -175,7 +194,11 @@ mod tests {
         pages.open(INO, ONE);
         pages.confirm(INO, ONE);
         pages.follow(INO, ONE, TWO);
-        assert_eq!(pages.open(INO, TWO), Caching::Fresh, "what is cached may end with the old version");
+        assert_eq!(
+            pages.open(INO, TWO),
+            Caching::Fresh,
+            "what is cached may end with the old version"
+        );
         assert_eq!(pages.size(INO, 100), Some(100));
         pages.set_size(INO, 200);
         assert_eq!(pages.size(INO, 100), Some(200));

@@ -53,36 +53,62 @@ impl<B: Backend> Fs<B> {
     /// To be called when the thread `pid` closes a descriptor.
     pub(crate) async fn flush(&self, number: u64, pid: u32) -> Result<(), Error> {
         let handle = self.file(number)?;
-        let Handle::Write { inode, .. } = &*handle else { return Ok(()) };
+        let Handle::Write { inode, .. } = &*handle else {
+            return Ok(());
+        };
         self.flush_changes(inode, number, pid).await?;
         // Nobody learns what a process gets that exits. It may be a child that has inherited the log of its parent.
         if inode.misses_append(number) && !matches!(caller::closing(pid), Closing::Explicitly) {
             return Ok(());
         }
         // The next process must not tell of the same loss again.
-        inode.check_refused(number).inspect_err(|_| handle.record_version())
+        inode
+            .check_refused(number)
+            .inspect_err(|_| handle.record_version())
     }
 
-    async fn flush_changes(&self, inode: &OpenInode<B>, number: u64, pid: u32) -> Result<(), Error> {
+    async fn flush_changes(
+        &self,
+        inode: &OpenInode<B>,
+        number: u64,
+        pid: u32,
+    ) -> Result<(), Error> {
         inode.flushed(number);
         // While this waits for the file, a killed process may disappear, and then nobody knows why it has closed the file.
         let early = inode.try_slot().is_none().then(|| caller::closing(pid));
-        let Some(unpublished) = self.unpublished(inode).await? else { return Ok(()) };
+        let Some(unpublished) = self.unpublished(inode).await? else {
+            return Ok(());
+        };
         match early.unwrap_or_else(|| caller::closing(pid)) {
             Closing::Killed(signal) => {
-                let Options { keeps_killed, write_once, .. } = self.options;
+                let Options {
+                    keeps_killed,
+                    write_once,
+                    ..
+                } = self.options;
                 if !keeps_killed && (write_once || !inode.is_only_appended()) {
-                    tracing::info!(ino = inode.ino.0, pid, signal, "the writer was killed: nothing is published");
+                    tracing::info!(
+                        ino = inode.ino.0,
+                        pid,
+                        signal,
+                        "the writer was killed: nothing is published"
+                    );
                     inode.set_killed(Some(number));
                     return Ok(());
                 }
                 // What is kept is published by the last close. Nobody would learn an error here, but it would spoil the
                 // file for those who still have it open. A lock ends before that, and the next holder must find it.
-                if self.lock_owners.lock().has(inode.ino) { self.publish(inode, false).await } else { Ok(()) }
+                if self.lock_owners.lock().has(inode.ino) {
+                    self.publish(inode, false).await
+                } else {
+                    Ok(())
+                }
             }
             // Duplicates share a handle. If the file was opened twice, this is not a redirection of a shell.
             Closing::Explicitly
-                if unpublished.is_untouched && unpublished.write_handles == 1 && self.holds_another(pid, inode.ino) =>
+                if unpublished.is_untouched
+                    && unpublished.write_handles == 1
+                    && self.holds_another(pid, inode.ino) =>
             {
                 Ok(())
             }
@@ -113,19 +139,36 @@ impl<B: Backend> Fs<B> {
 
     /// Whether something is still being published after the mount has ended, when nobody will ask for it again.
     pub(crate) fn is_publishing(&self) -> bool {
-        self.inodes.all().into_iter().filter_map(|ino| self.inodes.get(ino)).any(|inode| {
-            let left = inode.writer_now().filter(|writer| writer.failure().is_none());
-            left.and_then(|writer| inode.unpublished(&writer)).is_some_and(|left| !left.has_only_killed)
-        })
+        self.inodes
+            .all()
+            .into_iter()
+            .filter_map(|ino| self.inodes.get(ino))
+            .any(|inode| {
+                let left = inode
+                    .writer_now()
+                    .filter(|writer| writer.failure().is_none());
+                left.and_then(|writer| inode.unpublished(&writer))
+                    .is_some_and(|left| !left.has_only_killed)
+            })
     }
 
     /// Closes a handle. Its locks must have been released before.
     pub(crate) async fn release(&self, number: u64) {
-        let Some(handle) = self.handles.remove(number) else { return };
+        let Some(handle) = self.handles.remove(number) else {
+            return;
+        };
         handle.inode().forget_handle(number);
         match &*handle {
-            Handle::Read { inode, version, inherited, .. } => {
-                let inherited = inherited.as_ref().filter(|inherited| inherited.is_cached).map(|it| it.version);
+            Handle::Read {
+                inode,
+                version,
+                inherited,
+                ..
+            } => {
+                let inherited = inherited
+                    .as_ref()
+                    .filter(|inherited| inherited.is_cached)
+                    .map(|it| it.version);
                 let mut pages = self.pages.lock();
                 let cached = match version.get() {
                     Some(version) => version.is_cached().then(|| version.id()),
@@ -183,8 +226,12 @@ impl<B: Backend> Fs<B> {
             inode.renew(&self.backend).await?;
         }
         let slot = inode.slot().await;
-        let Some(writer) = slot.as_ref() else { return Ok(()) };
-        let Some(unpublished) = inode.unpublished(writer) else { return Ok(()) };
+        let Some(writer) = slot.as_ref() else {
+            return Ok(());
+        };
+        let Some(unpublished) = inode.unpublished(writer) else {
+            return Ok(());
+        };
         let outcome = match end {
             true => writer.publish_and_finish(unpublished.set).await,
             false => writer.publish(unpublished.set).await,
@@ -199,7 +246,9 @@ impl<B: Backend> Fs<B> {
             return;
         }
         let save = |ino| async move {
-            let Some(inode) = self.inodes.get(ino) else { return };
+            let Some(inode) = self.inodes.get(ino) else {
+                return;
+            };
             match self.save(&inode, interval).await {
                 // A removed file is not published.
                 Err(error) if error.code != ErrorCode::NotFound => {
@@ -208,7 +257,9 @@ impl<B: Backend> Fs<B> {
                 Ok(()) | Err(_) => {}
             }
         };
-        stream::iter(self.inodes.all()).for_each_concurrent(SAVES_MAX, save).await;
+        stream::iter(self.inodes.all())
+            .for_each_concurrent(SAVES_MAX, save)
+            .await;
     }
 
     async fn save(&self, inode: &OpenInode<B>, interval: Duration) -> Outcome<()> {
@@ -221,8 +272,12 @@ impl<B: Backend> Fs<B> {
         let current = self.backend.getattr(inode.ino).await?.file_id;
         // As for any publication, so that nobody replaces the writer or postpones attributes meanwhile.
         let slot = inode.slot().await;
-        let Some(writer) = slot.as_ref().filter(|writer| writer.failure().is_none()) else { return Ok(()) };
-        let Some(unpublished) = inode.unpublished(writer) else { return Ok(()) };
+        let Some(writer) = slot.as_ref().filter(|writer| writer.failure().is_none()) else {
+            return Ok(());
+        };
+        let Some(unpublished) = inode.unpublished(writer) else {
+            return Ok(());
+        };
         if let Some(attr) = writer.save(current, unpublished.set, is_wanted).await? {
             self.note_published(inode, writer, unpublished, attr);
             inode.set_saved();
@@ -256,31 +311,47 @@ impl<B: Backend> Fs<B> {
     async fn save_last(&self, inode: &OpenInode<B>) -> Outcome<bool> {
         let current = self.backend.getattr(inode.ino).await?.file_id;
         let slot = inode.slot().await;
-        let Some(writer) = slot.as_ref() else { return Ok(true) };
-        let Some(unpublished) = inode.unpublished(writer) else { return Ok(true) };
+        let Some(writer) = slot.as_ref() else {
+            return Ok(true);
+        };
+        let Some(unpublished) = inode.unpublished(writer) else {
+            return Ok(true);
+        };
         let saved = writer.save_last(current, unpublished.set).await?;
-        Ok(saved.map(|attr| self.note_published(inode, writer, unpublished, attr)).is_some())
+        Ok(saved
+            .map(|attr| self.note_published(inode, writer, unpublished, attr))
+            .is_some())
     }
 
     /// Publishes all changes before another process takes over the mount.
     pub(crate) async fn publish_all(&self) -> Result<(), Error> {
         for ino in self.inodes.all() {
-            let Some(inode) = self.inodes.get(ino) else { continue };
+            let Some(inode) = self.inodes.get(ino) else {
+                continue;
+            };
             self.publish_last(&inode).await?;
-            if inode.is_written_without_name() || inode.is_open_for_writing() && self.is_gone(ino).await? {
+            if inode.is_written_without_name()
+                || inode.is_open_for_writing() && self.is_gone(ino).await?
+            {
                 let why = match inode.is_beaten() {
                     true => {
                         "a program has an empty new file open for writing, and the name belongs to a file of another \
                          mount by now: end or restart that program"
                     }
-                    false => "a file without a name is open for writing and would be lost with this process",
+                    false => {
+                        "a file without a name is open for writing and would be lost with this process"
+                    }
                 };
                 return Err(Error::refused(libc::EBUSY, why));
             }
         }
         // A handle that had failed works again if its file was emptied since.
         let writing = |handle: &&Arc<Handle<B>>| matches!(***handle, Handle::Write { .. });
-        self.handles.all().iter().filter(writing).for_each(|handle| handle.record_version());
+        self.handles
+            .all()
+            .iter()
+            .filter(writing)
+            .for_each(|handle| handle.record_version());
         Ok(())
     }
 
@@ -323,7 +394,13 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    fn note_published(&self, inode: &OpenInode<B>, writer: &B::Writer, published: Unpublished, attr: Attr) {
+    fn note_published(
+        &self,
+        inode: &OpenInode<B>,
+        writer: &B::Writer,
+        published: Unpublished,
+        attr: Attr,
+    ) {
         self.publications.done.fetch_add(1, Ordering::Relaxed);
         inode.set_published(published, attr);
         self.settle_name(inode.ino, writer.take_dir());
@@ -354,11 +431,14 @@ impl<B: Backend> Fs<B> {
         if self.inodes.leave(inode)
             && let Some(writer) = slot.clone()
         {
-            if inode.has_hidden_changes(&writer) && !self.readers_without_version(inode).is_empty() {
+            if inode.has_hidden_changes(&writer) && !self.readers_without_version(inode).is_empty()
+            {
                 // Readers that were opened before the first publication expect everything that was written.
                 match writer.publish(SetAttr::default()).await {
                     Ok(attr) => inode.refresh(&attr, false),
-                    Err(error) => tracing::debug!(ino = inode.ino.0, %error, "readers of a removed file miss its end"),
+                    Err(error) => {
+                        tracing::debug!(ino = inode.ino.0, %error, "readers of a removed file miss its end")
+                    }
                 }
             }
             self.settle(inode, &*writer).await;
@@ -382,7 +462,12 @@ impl<B: Backend> Fs<B> {
             Some(left) if left.has_only_killed => self.give_up(writer).await,
             // The kernel writes back memory mappings after the last close.
             Some(left) => {
-                if let Err(error) = self.published(inode, writer, left, writer.publish_and_finish(left.set).await) {
+                if let Err(error) = self.published(
+                    inode,
+                    writer,
+                    left,
+                    writer.publish_and_finish(left.set).await,
+                ) {
                     tracing::warn!(ino = inode.ino.0, %error, "changes made after the last close are lost");
                     self.give_up(writer).await;
                 }

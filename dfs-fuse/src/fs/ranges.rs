@@ -47,23 +47,40 @@ impl Allocate {
 impl<B: Backend> Fs<B> {
     /// Copies a range from one open file to another. Returns the number of copied bytes, which may be less than `len`,
     /// and is 0 only at the end of the source.
-    pub(crate) async fn copy_range(&self, from: (u64, u64), to: (u64, u64), len: u64) -> Result<u64, Error> {
-        let (source, target) = (self.file(from.0)?, self.file(to.0)?);
+    pub(crate) async fn copy_range(
+        &self,
+        from: (u64, u64),
+        to: (u64, u64),
+        len: u64,
+    ) -> Result<u64, Error> {
+        let source = self.file(from.0)?;
+        let target = self.file(to.0)?;
         let Handle::Write { inode, .. } = &*target else {
-            return Err(Error::refused(libc::EBADF, "the target of a copy was opened for reading"));
+            return Err(Error::refused(
+                libc::EBADF,
+                "the target of a copy was opened for reading",
+            ));
         };
         let Some(reader) = self.lender(from, &source).await? else {
-            return Err(Error::refused(libc::EOPNOTSUPP, "unpublished content is copied by reading and writing"));
+            return Err(Error::refused(
+                libc::EOPNOTSUPP,
+                "unpublished content is copied by reading and writing",
+            ));
         };
         let len = len.min(reader.layout().size().saturating_sub(from.1));
         if len == 0 {
             return Ok(0);
         }
         let slot = self.writer_for(inode, to.0, WriteOffset::At(to.1)).await?;
-        let writer = slot.as_ref().expect("OpenInode::writer leaves one in the slot");
+        let writer = slot
+            .as_ref()
+            .expect("OpenInode::writer leaves one in the slot");
         let chunk = writer.chunk_size();
         if from.1 % chunk != to.1 % chunk {
-            return Err(Error::refused(libc::EOPNOTSUPP, "the ranges lie differently within their chunks"));
+            return Err(Error::refused(
+                libc::EOPNOTSUPP,
+                "the ranges lie differently within their chunks",
+            ));
         }
         let _changing = inode.change_by(to.0, WriteOffset::At(to.1))?;
         let shared = writer.share_from(&reader, from.1, to.1, len).await?;
@@ -72,7 +89,10 @@ impl<B: Backend> Fs<B> {
         }
         let piece = len.min(chunk - from.1 % chunk);
         let mut at = to.1;
-        for bytes in reader.read_at(from.1, usize::try_from(piece).expect("chunks are small")).await? {
+        for bytes in reader
+            .read_at(from.1, usize::try_from(piece).expect("chunks are small"))
+            .await?
+        {
             writer.write_at(at, &bytes).await?;
             at += bytes.len() as u64;
         }
@@ -80,14 +100,23 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The published version that a handle reads; `None` if it reads unpublished content at this offset.
-    async fn lender(&self, (number, offset): (u64, u64), source: &Handle<B>) -> Result<Option<Arc<B::Reader>>, Error> {
+    async fn lender(
+        &self,
+        (number, offset): (u64, u64),
+        source: &Handle<B>,
+    ) -> Result<Option<Arc<B::Reader>>, Error> {
         match source {
             Handle::Read { inode, .. } if let Some(version) = self.version(source).await? => {
-                let is_appended = offset >= version.size() && Self::appending(inode, &version).is_some();
+                let is_appended =
+                    offset >= version.size() && Self::appending(inode, &version).is_some();
                 Ok((!is_appended).then(|| version.reader()))
             }
-            source if let Some(version) = self.kept_version(number, source).await? => Ok(Some(version)),
-            Handle::Read { inode, .. } | Handle::Write { inode, .. } | Handle::Lost { inode, .. } => {
+            source if let Some(version) = self.kept_version(number, source).await? => {
+                Ok(Some(version))
+            }
+            Handle::Read { inode, .. }
+            | Handle::Write { inode, .. }
+            | Handle::Lost { inode, .. } => {
                 match inode.slot_in_use(&self.backend).await?.as_ref() {
                     Some(_) => Ok(None),
                     None => self.published_for(number, source).await,
@@ -97,17 +126,32 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Implements fallocate(2).
-    pub(crate) async fn allocate(&self, number: u64, offset: u64, len: u64, what: Allocate) -> Result<(), Error> {
+    pub(crate) async fn allocate(
+        &self,
+        number: u64,
+        offset: u64,
+        len: u64,
+        what: Allocate,
+    ) -> Result<(), Error> {
         let handle = self.file(number)?;
         let Handle::Write { inode, .. } = &*handle else {
-            return Err(Error::refused(libc::EBADF, "the handle was opened for reading"));
+            return Err(Error::refused(
+                libc::EBADF,
+                "the handle was opened for reading",
+            ));
         };
         if what == Allocate::KeepSize {
             return Ok(());
         }
-        let end = offset.checked_add(len).ok_or_else(|| Error::refused(libc::EFBIG, "no file can be that long"))?;
-        let slot = self.writer_for(inode, number, WriteOffset::At(offset)).await?;
-        let writer = slot.as_ref().expect("OpenInode::writer leaves one in the slot");
+        let end = offset
+            .checked_add(len)
+            .ok_or_else(|| Error::refused(libc::EFBIG, "no file can be that long"))?;
+        let slot = self
+            .writer_for(inode, number, WriteOffset::At(offset))
+            .await?;
+        let writer = slot
+            .as_ref()
+            .expect("OpenInode::writer leaves one in the slot");
         let _changing = inode.change_by(number, WriteOffset::At(offset))?;
         if matches!(what, Allocate::Punch | Allocate::Zero) {
             writer.zero_range(offset, len).await?;
@@ -129,8 +173,12 @@ impl<B: Backend> Fs<B> {
                     None => version.reader().seek(offset, what),
                 }
             }
-            handle if let Some(version) = self.kept_version(number, handle).await? => version.seek(offset, what),
-            Handle::Read { inode, .. } | Handle::Write { inode, .. } | Handle::Lost { inode, .. } => {
+            handle if let Some(version) = self.kept_version(number, handle).await? => {
+                version.seek(offset, what)
+            }
+            Handle::Read { inode, .. }
+            | Handle::Write { inode, .. }
+            | Handle::Lost { inode, .. } => {
                 match inode.slot_in_use(&self.backend).await?.as_ref() {
                     Some(writer) => writer.seek(offset, what).await?,
                     None => match self.published_for(number, &handle).await? {

@@ -42,9 +42,14 @@ impl<B: Backend> Fs<B> {
         if !self.coherence().is_leased() || self.coherence().has_changed(mark, &[dir]) {
             return;
         }
-        let is_sure = |attr: &&Attr| attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_left_behind(attr);
+        let is_sure = |attr: &&Attr| {
+            attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_left_behind(attr)
+        };
         // A file that is open here may be visible only on this mount.
-        for entry in entries.iter().filter(|entry| self.inodes.get(entry.ino).is_none()) {
+        for entry in entries
+            .iter()
+            .filter(|entry| self.inodes.get(entry.ino).is_none())
+        {
             if let Some(attr) = entry.attr.as_ref().filter(is_sure) {
                 seen.0.put((dir, entry.name.clone()), (attr.clone(), mark));
             }
@@ -55,7 +60,9 @@ impl<B: Backend> Fs<B> {
     pub(crate) fn seen(&self, parent: InodeId, name: &[u8]) -> Option<Found> {
         let (attr, mark) = self.seen.lock().0.pop(&(parent, name.to_vec()))?;
         let is_open = self.inodes.get(attr.ino).is_some();
-        let is_good = !is_open && self.coherence().is_leased() && !self.coherence().has_changed(mark, &[attr.ino]);
+        let is_good = !is_open
+            && self.coherence().is_leased()
+            && !self.coherence().has_changed(mark, &[attr.ino]);
         is_good.then(|| self.found(mark, attr))
     }
 

@@ -41,10 +41,17 @@ impl Mount {
 
     /// With other options than the usual ones.
     fn with(cluster: &FakeCluster, set: impl FnOnce(&mut Options)) -> Self {
-        let mut options =
-            Options { root: InodeId::ROOT, write_once: false, cache_ttl: Duration::from_secs(1), keeps_killed: false };
+        let mut options = Options {
+            root: InodeId::ROOT,
+            write_once: false,
+            cache_ttl: Duration::from_secs(1),
+            keeps_killed: false,
+        };
         set(&mut options);
-        Self { cluster: cluster.clone(), fs: Fs::new(cluster.clone(), options, HandoverLog::default()) }
+        Self {
+            cluster: cluster.clone(),
+            fs: Fs::new(cluster.clone(), options, HandoverLog::default()),
+        }
     }
 
     async fn create(&self, name: &str) -> (InodeId, u64) {
@@ -53,24 +60,44 @@ impl Mount {
 
     async fn create_with(&self, name: &str, flags: i32) -> (InodeId, u64) {
         let mode = OpenMode::from_flags(WRITE | libc::O_CREAT | flags, NOBODY);
-        let (attr, opened) = self.fs.create(InodeId::ROOT, name.as_bytes(), 0o644, (0, 0), mode).await.expect("create");
+        let (attr, opened) = self
+            .fs
+            .create(InodeId::ROOT, name.as_bytes(), 0o644, (0, 0), mode)
+            .await
+            .expect("create");
         (attr.ino, opened.handle)
     }
 
     async fn open(&self, ino: InodeId, flags: i32) -> Opened {
-        self.fs.open(ino, OpenMode::from_flags(flags, NOBODY)).await.expect("open")
+        self.fs
+            .open(ino, OpenMode::from_flags(flags, NOBODY))
+            .await
+            .expect("open")
     }
 
     async fn append(&self, handle: u64, text: &str) {
-        self.fs.write(handle, WriteOffset::End, text.as_bytes()).await.expect("append");
+        self.fs
+            .write(handle, WriteOffset::End, text.as_bytes())
+            .await
+            .expect("append");
     }
 
     async fn write(&self, handle: u64, offset: u64, text: &str) {
-        self.fs.write(handle, WriteOffset::At(offset), text.as_bytes()).await.expect("write");
+        self.fs
+            .write(handle, WriteOffset::At(offset), text.as_bytes())
+            .await
+            .expect("write");
     }
 
     async fn read(&self, handle: u64) -> String {
-        String::from_utf8(self.fs.read(handle, 0, 1 << 20).await.expect("read").concat()).expect("text")
+        String::from_utf8(
+            self.fs
+                .read(handle, 0, 1 << 20)
+                .await
+                .expect("read")
+                .concat(),
+        )
+        .expect("text")
     }
 
     async fn close(&self, handle: u64) {
@@ -104,7 +131,10 @@ struct Killed(std::process::Child);
 
 impl Killed {
     fn new() -> Self {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("spawn");
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("spawn");
         child.kill().expect("kill");
         // A zombie keeps its flags and exit code until somebody waits for it.
         for _ in 0..500 {
@@ -129,7 +159,11 @@ async fn a_small_file_takes_one_publication() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     mount.write(handle, 0, "hello").await;
-    assert_eq!(mount.cluster.content("f"), None, "others see the name when it is published");
+    assert_eq!(
+        mount.cluster.content("f"),
+        None,
+        "others see the name when it is published"
+    );
     mount.close(handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"hello"[..]));
     assert_eq!(mount.cluster.take_log(), ["publish_and_finish"]);
@@ -154,20 +188,37 @@ async fn an_empty_file_whose_name_another_mount_has_taken_is_closed_without_an_e
     mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
     mount.close(silent).await;
     assert_eq!(mount.cluster.take_log(), ["publish_and_finish", "finish"]);
-    mount.fs.fsync(late).await.expect("there is nothing to lose");
+    mount
+        .fs
+        .fsync(late)
+        .await
+        .expect("there is nothing to lose");
     mount.cluster.fail_publish(None);
     mount.write(late, 0, "text").await;
     mount.close(late).await;
-    assert_eq!(mount.cluster.content("late").as_deref(), Some(&b"text"[..]), "what was written is published");
+    assert_eq!(
+        mount.cluster.content("late").as_deref(),
+        Some(&b"text"[..]),
+        "what was written is published"
+    );
 }
 
 #[tokio::test]
-async fn an_empty_file_that_has_lost_its_name_to_another_mount_is_named_as_the_obstacle_to_an_upgrade() {
+async fn an_empty_file_that_has_lost_its_name_to_another_mount_is_named_as_the_obstacle_to_an_upgrade()
+ {
     let mount = Mount::new();
     let (_, empty) = mount.create("log").await;
     mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
-    let refused = mount.fs.publish_all().await.expect_err("it would be lost").to_string();
-    assert!(refused.contains("empty new file") && refused.contains("restart that program"), "{refused}");
+    let refused = mount
+        .fs
+        .publish_all()
+        .await
+        .expect_err("it would be lost")
+        .to_string();
+    assert!(
+        refused.contains("empty new file") && refused.contains("restart that program"),
+        "{refused}"
+    );
     mount.close(empty).await;
     mount.fs.publish_all().await.expect("nothing is open");
 }
@@ -179,7 +230,11 @@ async fn an_upgrade_that_cannot_publish_spoils_nothing() {
     mount.write(written, 0, "one ").await;
     for code in [ErrorCode::Io, ErrorCode::NoSpace, ErrorCode::NotEnoughNodes] {
         mount.cluster.fail_publish(Some(code));
-        mount.fs.publish_all().await.expect_err("nothing takes the data");
+        mount
+            .fs
+            .publish_all()
+            .await
+            .expect_err("nothing takes the data");
     }
     mount.cluster.fail_publish(None);
     mount.write(written, 4, "two").await;
@@ -198,7 +253,10 @@ async fn writes_go_on_after_a_flush_of_a_duplicate() {
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one"[..]));
     mount.close(handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"onetwo"[..]));
-    assert_eq!(mount.cluster.take_log(), ["publish_and_finish", "reopen", "publish_and_finish"]);
+    assert_eq!(
+        mount.cluster.take_log(),
+        ["publish_and_finish", "reopen", "publish_and_finish"]
+    );
 }
 
 #[tokio::test]
@@ -236,7 +294,11 @@ async fn a_process_that_exits_publishes() {
     mount.fs.flush(handle, child.id()).await.expect("flush");
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"whole"[..]));
     mount.fs.release(handle).await;
-    assert_eq!(mount.cluster.take_log(), ["publish", "finish"], "a parent may go on writing");
+    assert_eq!(
+        mount.cluster.take_log(),
+        ["publish", "finish"],
+        "a parent may go on writing"
+    );
     child.wait().expect("wait");
 }
 
@@ -249,14 +311,18 @@ async fn what_a_killed_child_left_is_published_by_its_parent() {
     mount.fs.flush(handle, killed.0.id()).await.expect("flush");
     mount.write(handle, 6, "parent").await;
     mount.close(handle).await;
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"child parent"[..]));
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"child parent"[..])
+    );
 }
 
 #[tokio::test]
 async fn handles_of_one_inode_share_a_writer() {
     let mount = Mount::new();
     let ino = mount.file("f", "0000").await;
-    let (a, b) = (mount.open(ino, libc::O_RDWR).await.handle, mount.open(ino, WRITE).await.handle);
+    let a = mount.open(ino, libc::O_RDWR).await.handle;
+    let b = mount.open(ino, WRITE).await.handle;
     mount.write(a, 0, "a").await;
     mount.write(b, 1, "b").await;
     assert_eq!(mount.read(a).await, "ab00");
@@ -265,7 +331,10 @@ async fn handles_of_one_inode_share_a_writer() {
     mount.write(a, 2, "c").await;
     mount.close(a).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"abc0"[..]));
-    assert_eq!(mount.cluster.take_log(), ["open_writer", "publish", "publish", "finish"]);
+    assert_eq!(
+        mount.cluster.take_log(),
+        ["open_writer", "publish", "publish", "finish"]
+    );
 }
 
 #[tokio::test]
@@ -273,11 +342,23 @@ async fn appends_go_to_the_end_whatever_the_kernel_thinks() {
     let mount = Mount::new();
     let ino = mount.file("f", "12345").await;
     let handle = mount.open(ino, WRITE).await.handle;
-    mount.fs.write(handle, WriteOffset::End, b"67").await.expect("write");
-    mount.fs.write(handle, WriteOffset::End, b"8").await.expect("write");
+    mount
+        .fs
+        .write(handle, WriteOffset::End, b"67")
+        .await
+        .expect("write");
+    mount
+        .fs
+        .write(handle, WriteOffset::End, b"8")
+        .await
+        .expect("write");
     mount.write(handle, 0, "!").await;
     mount.close(handle).await;
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"!2345678"[..]), "the last one came without O_APPEND");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"!2345678"[..]),
+        "the last one came without O_APPEND"
+    );
 }
 
 #[tokio::test]
@@ -296,10 +377,29 @@ async fn errors_are_repeated_until_the_last_handle_is_gone() {
     let (_, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
     mount.cluster.fail_publish(Some(ErrorCode::NoSpace));
-    assert_eq!(mount.fs.fsync(handle).await.expect_err("fails").errno(), libc::ENOSPC);
+    assert_eq!(
+        mount.fs.fsync(handle).await.expect_err("fails").errno(),
+        libc::ENOSPC
+    );
     mount.cluster.fail_publish(None);
-    assert_eq!(mount.fs.write(handle, WriteOffset::At(1), b"y").await.expect_err("fails").errno(), libc::ENOSPC);
-    assert_eq!(mount.fs.flush(handle, NOBODY).await.expect_err("fails").errno(), libc::ENOSPC);
+    assert_eq!(
+        mount
+            .fs
+            .write(handle, WriteOffset::At(1), b"y")
+            .await
+            .expect_err("fails")
+            .errno(),
+        libc::ENOSPC
+    );
+    assert_eq!(
+        mount
+            .fs
+            .flush(handle, NOBODY)
+            .await
+            .expect_err("fails")
+            .errno(),
+        libc::ENOSPC
+    );
     mount.fs.release(handle).await;
     assert_eq!(mount.cluster.content("f"), None);
     assert_eq!(mount.cluster.take_log(), ["publish", "abort"]);
@@ -310,15 +410,30 @@ async fn a_time_set_between_write_and_close_survives_the_publication() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
-    let change = SetAttr { mtime: Some(SetTime::At(42)), ..SetAttr::default() };
-    mount.fs.setattr(ino, None, None, change).await.expect("utimensat");
+    let change = SetAttr {
+        mtime: Some(SetTime::At(42)),
+        ..SetAttr::default()
+    };
+    mount
+        .fs
+        .setattr(ino, None, None, change)
+        .await
+        .expect("utimensat");
     mount.close(handle).await;
     assert_eq!(mount.cluster.attr(ino).mtime_ns, 42);
     let handle = mount.open(ino, WRITE).await.handle;
-    mount.fs.setattr(ino, None, None, change).await.expect("utimensat");
+    mount
+        .fs
+        .setattr(ino, None, None, change)
+        .await
+        .expect("utimensat");
     mount.write(handle, 0, "y").await;
     mount.close(handle).await;
-    assert_ne!(mount.cluster.attr(ino).mtime_ns, 42, "a later write counts again");
+    assert_ne!(
+        mount.cluster.attr(ino).mtime_ns,
+        42,
+        "a later write counts again"
+    );
 }
 
 #[tokio::test]
@@ -326,18 +441,38 @@ async fn a_write_at_once_needs_a_writer_and_stays_in_one_chunk() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let handle = mount.open(ino, WRITE).await.handle;
-    assert!(mount.fs.write_at_once(handle, WriteOffset::At(0), b"T").await.is_none(), "a writer must be opened first");
-    mount.write(handle, 0, "T").await;
-    assert!(matches!(mount.fs.write_at_once(handle, WriteOffset::At(1), b"E").await, Some(Ok(()))));
     assert!(
-        mount.fs.write_at_once(handle, WriteOffset::At((1 << 22) - 1), b"XX").await.is_none(),
+        mount
+            .fs
+            .write_at_once(handle, WriteOffset::At(0), b"T")
+            .await
+            .is_none(),
+        "a writer must be opened first"
+    );
+    mount.write(handle, 0, "T").await;
+    assert!(matches!(
+        mount
+            .fs
+            .write_at_once(handle, WriteOffset::At(1), b"E")
+            .await,
+        Some(Ok(()))
+    ));
+    assert!(
+        mount
+            .fs
+            .write_at_once(handle, WriteOffset::At((1 << 22) - 1), b"XX")
+            .await
+            .is_none(),
         "over the end of a chunk"
     );
     mount.close(handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"TExt"[..]));
     let append = mount.open(ino, WRITE).await.handle;
     mount.write(append, 4, "!").await;
-    assert!(matches!(mount.fs.write_at_once(append, WriteOffset::End, b"?").await, Some(Ok(()))));
+    assert!(matches!(
+        mount.fs.write_at_once(append, WriteOffset::End, b"?").await,
+        Some(Ok(()))
+    ));
     mount.close(append).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"TExt!?"[..]));
 }
@@ -346,12 +481,33 @@ async fn a_write_at_once_needs_a_writer_and_stays_in_one_chunk() {
 async fn attributes_of_a_removed_new_file_can_still_be_changed() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
-    let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
-    mount.fs.setattr(ino, None, None, mode(0o600)).await.expect("set");
+    let mode = |mode| SetAttr {
+        mode: Some(mode),
+        ..SetAttr::default()
+    };
+    mount
+        .fs
+        .setattr(ino, None, None, mode(0o600))
+        .await
+        .expect("set");
     mount.fs.unlink(InodeId::ROOT, b"f").await.expect("removed");
-    let found = mount.fs.setattr(ino, None, None, mode(0o640)).await.expect("set");
+    let found = mount
+        .fs
+        .setattr(ino, None, None, mode(0o640))
+        .await
+        .expect("set");
     assert_eq!(found.attr.mode & 0o777, 0o640);
-    assert_eq!(mount.fs.getattr(ino, Some(handle)).await.expect("found").attr.mode & 0o777, 0o640);
+    assert_eq!(
+        mount
+            .fs
+            .getattr(ino, Some(handle))
+            .await
+            .expect("found")
+            .attr
+            .mode
+            & 0o777,
+        0o640
+    );
     mount.close(handle).await;
 }
 
@@ -360,19 +516,58 @@ async fn attributes_of_a_new_file_go_with_its_publication() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
-    let owner = SetAttr { uid: Some(7), gid: Some(8), ..SetAttr::default() };
-    let times = SetAttr { atime: Some(SetTime::At(41)), mtime: Some(SetTime::At(42)), ..SetAttr::default() };
-    for change in [owner, times, SetAttr { mode: Some(0o600), ..SetAttr::default() }] {
-        mount.fs.setattr(ino, None, None, change).await.expect("set");
+    let owner = SetAttr {
+        uid: Some(7),
+        gid: Some(8),
+        ..SetAttr::default()
+    };
+    let times = SetAttr {
+        atime: Some(SetTime::At(41)),
+        mtime: Some(SetTime::At(42)),
+        ..SetAttr::default()
+    };
+    for change in [
+        owner,
+        times,
+        SetAttr {
+            mode: Some(0o600),
+            ..SetAttr::default()
+        },
+    ] {
+        mount
+            .fs
+            .setattr(ino, None, None, change)
+            .await
+            .expect("set");
     }
     let facts = |attr: Attr| (attr.uid, attr.gid, attr.atime_ns, attr.mtime_ns, attr.mode);
     let set = (7, 8, 41, 42, 0o600);
-    assert_eq!(facts(mount.fs.getattr(ino, None).await.expect("found").attr), set, "seen here at once");
+    assert_eq!(
+        facts(mount.fs.getattr(ino, None).await.expect("found").attr),
+        set,
+        "seen here at once"
+    );
     assert_ne!(facts(mount.cluster.attr(ino)), set, "no call of their own");
     mount.close(handle).await;
     assert_eq!(facts(mount.cluster.attr(ino)), set);
-    mount.fs.setattr(ino, None, None, SetAttr { mode: Some(0o640), ..SetAttr::default() }).await.expect("set");
-    assert_eq!(mount.cluster.attr(ino).mode, 0o640, "a published file changes at once");
+    mount
+        .fs
+        .setattr(
+            ino,
+            None,
+            None,
+            SetAttr {
+                mode: Some(0o640),
+                ..SetAttr::default()
+            },
+        )
+        .await
+        .expect("set");
+    assert_eq!(
+        mount.cluster.attr(ino).mode,
+        0o640,
+        "a published file changes at once"
+    );
 }
 
 #[tokio::test]
@@ -388,7 +583,11 @@ async fn an_open_reader_keeps_its_version_and_its_size() {
     mount.write(writer, 0, "new").await;
     mount.close(writer).await;
     assert_eq!(mount.read(old.handle).await, "the old text");
-    assert_eq!(mount.size(ino, None).await, (3, false), "sizes are not cached while versions are mixed");
+    assert_eq!(
+        mount.size(ino, None).await,
+        (3, false),
+        "sizes are not cached while versions are mixed"
+    );
     assert_eq!(mount.size(ino, Some(old.handle)).await, (12, false));
     let new = mount.open(ino, READ).await;
     assert_eq!(new.caching, Caching::Bypass);
@@ -408,24 +607,56 @@ async fn a_file_that_was_never_published_is_read_through_its_writer() {
     assert_eq!(mount.read(reader.handle).await, "live");
     mount.write(writer, 4, " text").await;
     mount.close(writer).await;
-    assert_eq!(mount.read(reader.handle).await, "live text", "and after the writer is gone from the cluster");
+    assert_eq!(
+        mount.read(reader.handle).await,
+        "live text",
+        "and after the writer is gone from the cluster"
+    );
 }
 
 #[tokio::test]
 async fn truncate_by_path_publishes_at_once() {
     let mount = Mount::new();
     let ino = mount.file("f", "12345").await;
-    let found = mount.fs.setattr(ino, None, Some(2), SetAttr::default()).await.expect("truncate");
+    let found = mount
+        .fs
+        .setattr(ino, None, Some(2), SetAttr::default())
+        .await
+        .expect("truncate");
     assert_eq!(found.attr.size, 2);
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"12"[..]));
     assert_eq!(mount.fs.inodes.len(), 0);
     let handle = mount.open(ino, WRITE).await.handle;
-    mount.fs.setattr(ino, None, Some(1), SetAttr::default()).await.expect("truncate");
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"1"[..]), "whoever else has it open has written nothing");
-    mount.fs.setattr(ino, Some(handle), Some(2), SetAttr::default()).await.expect("ftruncate");
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"1"[..]), "a descriptor publishes at its close");
-    mount.fs.setattr(ino, None, Some(4), SetAttr::default()).await.expect("truncate");
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"1"[..]), "nor does it with what another one has changed");
+    mount
+        .fs
+        .setattr(ino, None, Some(1), SetAttr::default())
+        .await
+        .expect("truncate");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"1"[..]),
+        "whoever else has it open has written nothing"
+    );
+    mount
+        .fs
+        .setattr(ino, Some(handle), Some(2), SetAttr::default())
+        .await
+        .expect("ftruncate");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"1"[..]),
+        "a descriptor publishes at its close"
+    );
+    mount
+        .fs
+        .setattr(ino, None, Some(4), SetAttr::default())
+        .await
+        .expect("truncate");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"1"[..]),
+        "nor does it with what another one has changed"
+    );
     mount.close(handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"1\0\0\0"[..]));
 }
@@ -434,16 +665,24 @@ async fn truncate_by_path_publishes_at_once() {
 async fn a_removed_file_stays_usable_for_those_who_have_it_open() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
-    let (reader, writer) = (mount.open(ino, READ).await.handle, mount.open(ino, WRITE).await.handle);
+    let reader = mount.open(ino, READ).await.handle;
+    let writer = mount.open(ino, WRITE).await.handle;
     mount.write(writer, 4, " more").await;
     mount.fs.unlink(InodeId::ROOT, b"f").await.expect("unlink");
     assert_eq!(mount.read(reader).await, "text");
     let found = mount.fs.getattr(ino, None).await.expect("fstat");
     assert_eq!((found.attr.nlink, found.attr.size), (0, 9));
     mount.close(writer).await;
-    assert_eq!(mount.size(ino, Some(reader)).await, (4, true), "or the kernel would ask before each read");
+    assert_eq!(
+        mount.size(ino, Some(reader)).await,
+        (4, true),
+        "or the kernel would ask before each read"
+    );
     mount.fs.release(reader).await;
-    assert_eq!(mount.fs.getattr(ino, None).await.expect_err("gone").errno(), libc::ENOENT);
+    assert_eq!(
+        mount.fs.getattr(ino, None).await.expect_err("gone").errno(),
+        libc::ENOENT
+    );
 }
 
 #[tokio::test]
@@ -453,7 +692,10 @@ async fn a_removed_file_opened_for_both_can_be_read_before_it_was_written() {
     let both = mount.open(ino, libc::O_RDWR).await.handle;
     mount.fs.unlink(InodeId::ROOT, b"f").await.expect("unlink");
     assert_eq!(mount.read(both).await, "text");
-    assert_eq!(mount.fs.getattr(ino, None).await.expect("fstat").attr.nlink, 0);
+    assert_eq!(
+        mount.fs.getattr(ino, None).await.expect("fstat").attr.nlink,
+        0
+    );
     mount.close(both).await;
 }
 
@@ -467,13 +709,21 @@ async fn a_file_removed_while_it_is_created_goes_on_for_its_writer() {
             mount.file("g", "other").await;
             mount
                 .fs
-                .rename((InodeId::ROOT, b"g"), (InodeId::ROOT, b"f"), RenameFlags::default())
+                .rename(
+                    (InodeId::ROOT, b"g"),
+                    (InodeId::ROOT, b"f"),
+                    RenameFlags::default(),
+                )
                 .await
                 .expect("rename");
         } else {
             mount.fs.unlink(InodeId::ROOT, b"f").await.expect("unlink");
         }
-        mount.fs.flush(handle, NOBODY).await.expect("a duplicate is closed");
+        mount
+            .fs
+            .flush(handle, NOBODY)
+            .await
+            .expect("a duplicate is closed");
         mount.write(handle, 3, "two").await;
         mount.fs.fsync(handle).await.expect("fsync");
         assert_eq!(mount.read(handle).await, "onetwo");
@@ -490,15 +740,31 @@ async fn exclusive_creation_and_creation_of_what_exists() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let mode = OpenMode::from_flags(WRITE | libc::O_CREAT | libc::O_EXCL, NOBODY);
-    let error = mount.fs.create(InodeId::ROOT, b"f", 0o644, (0, 0), mode).await.expect_err("exists");
+    let error = mount
+        .fs
+        .create(InodeId::ROOT, b"f", 0o644, (0, 0), mode)
+        .await
+        .expect_err("exists");
     assert_eq!(error.errno(), libc::EEXIST);
     let (same, handle) = mount.create("f").await;
     assert_eq!(same, ino);
     mount.close(handle).await;
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"text"[..]), "without O_TRUNC the content stays");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"text"[..]),
+        "without O_TRUNC the content stays"
+    );
     let mode = OpenMode::from_flags(WRITE | libc::O_CREAT | libc::O_TRUNC, NOBODY);
-    let error = mount.fs.create(InodeId::ROOT, b"f", 0o644, (7, 7), mode).await.expect_err("of another user");
-    assert_eq!(error.errno(), libc::ESTALE, "the kernel has not looked whether this user may open it");
+    let error = mount
+        .fs
+        .create(InodeId::ROOT, b"f", 0o644, (7, 7), mode)
+        .await
+        .expect_err("of another user");
+    assert_eq!(
+        error.errno(),
+        libc::ESTALE,
+        "the kernel has not looked whether this user may open it"
+    );
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"text"[..]));
 }
 
@@ -508,7 +774,15 @@ async fn df_answers_from_memory_while_metadata_is_away() {
     mount.fs.getattr(InodeId::ROOT, None).await.expect("root");
     assert_eq!(mount.fs.statfs().await.capacity_bytes, 1000);
     mount.cluster.go_away();
-    assert_eq!(mount.fs.getattr(InodeId::ROOT, None).await.expect("root").ttl, Duration::ZERO);
+    assert_eq!(
+        mount
+            .fs
+            .getattr(InodeId::ROOT, None)
+            .await
+            .expect("root")
+            .ttl,
+        Duration::ZERO
+    );
     assert_eq!(mount.fs.statfs().await.capacity_bytes, 1000);
 }
 
@@ -516,32 +790,92 @@ async fn df_answers_from_memory_while_metadata_is_away() {
 async fn attributes_of_dfs_itself() {
     let mount = Mount::new();
     let ino = mount.file("f", "abc").await;
-    let sum = mount.fs.getxattr(ino, b"user.dfs.sha256").await.expect("sum");
-    assert_eq!(sum, b"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    let sum = mount
+        .fs
+        .getxattr(ino, b"user.dfs.sha256")
+        .await
+        .expect("sum");
+    assert_eq!(
+        sum,
+        b"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+    );
     assert_eq!(mount.fs.listxattr(ino, true).await.expect("list"), b"");
-    let mode = xattr::SetMode { create: false, replace: false };
+    let mode = xattr::SetMode {
+        create: false,
+        replace: false,
+    };
     let errno = |outcome: Result<(), Error>| outcome.expect_err("refused").errno();
-    assert_eq!(errno(mount.fs.setxattr(ino, b"user.dfs.sha256", b"", mode).await), libc::EPERM);
-    assert_eq!(errno(mount.fs.getxattr(ino, b"security.capability").await.map(drop)), libc::EOPNOTSUPP);
-    assert_eq!(errno(mount.fs.getxattr(ino, b"system.posix_acl_access").await.map(drop)), libc::EOPNOTSUPP);
-    mount.fs.setxattr(ino, b"user.mine", b"1", mode).await.expect("set");
-    assert_eq!(mount.fs.getxattr(ino, b"user.mine").await.expect("get"), b"1");
-    assert_eq!(mount.fs.listxattr(ino, true).await.expect("list"), b"user.mine\0");
+    assert_eq!(
+        errno(mount.fs.setxattr(ino, b"user.dfs.sha256", b"", mode).await),
+        libc::EPERM
+    );
+    assert_eq!(
+        errno(
+            mount
+                .fs
+                .getxattr(ino, b"security.capability")
+                .await
+                .map(drop)
+        ),
+        libc::EOPNOTSUPP
+    );
+    assert_eq!(
+        errno(
+            mount
+                .fs
+                .getxattr(ino, b"system.posix_acl_access")
+                .await
+                .map(drop)
+        ),
+        libc::EOPNOTSUPP
+    );
+    mount
+        .fs
+        .setxattr(ino, b"user.mine", b"1", mode)
+        .await
+        .expect("set");
+    assert_eq!(
+        mount.fs.getxattr(ino, b"user.mine").await.expect("get"),
+        b"1"
+    );
+    assert_eq!(
+        mount.fs.listxattr(ino, true).await.expect("list"),
+        b"user.mine\0"
+    );
 }
 
 #[tokio::test]
 async fn the_checksum_of_a_large_file_takes_several_calls() {
     let mount = Mount::new();
     let ino = mount.file("f", &"large".repeat(1 << 20)).await;
-    let expected = Mount::of(&mount.cluster).fs.getxattr(ino, b"user.dfs.sha256").await.expect("sum");
+    let expected = Mount::of(&mount.cluster)
+        .fs
+        .getxattr(ino, b"user.dfs.sha256")
+        .await
+        .expect("sum");
     for _ in 0..2 {
         mount.cluster.answer_reads(2);
-        let late = tokio::time::timeout(Duration::ZERO, mount.fs.getxattr(ino, b"user.dfs.sha256")).await;
+        let late =
+            tokio::time::timeout(Duration::ZERO, mount.fs.getxattr(ino, b"user.dfs.sha256")).await;
         assert!(late.is_err());
     }
     mount.cluster.answer_reads(1);
-    assert_eq!(mount.fs.getxattr(ino, b"user.dfs.sha256").await.expect("only the rest is read"), expected);
-    assert_eq!(mount.fs.getxattr(ino, b"user.dfs.sha256").await.expect("nothing is read"), expected);
+    assert_eq!(
+        mount
+            .fs
+            .getxattr(ino, b"user.dfs.sha256")
+            .await
+            .expect("only the rest is read"),
+        expected
+    );
+    assert_eq!(
+        mount
+            .fs
+            .getxattr(ino, b"user.dfs.sha256")
+            .await
+            .expect("nothing is read"),
+        expected
+    );
 }
 
 #[tokio::test]
@@ -554,14 +888,22 @@ async fn nothing_is_emptied_for_who_has_been_told_that_it_failed() {
     let emptying = OpenMode::from_flags(WRITE | libc::O_TRUNC, NOBODY);
     let late = cancellation::scope(answered(), mount.fs.open(ino, emptying)).await;
     assert_eq!(late.expect_err("too late").errno(), libc::ETIMEDOUT);
-    let late = cancellation::scope(answered(), mount.fs.setattr(ino, None, Some(0), SetAttr::default())).await;
+    let late = cancellation::scope(
+        answered(),
+        mount.fs.setattr(ino, None, Some(0), SetAttr::default()),
+    )
+    .await;
     assert_eq!(late.expect_err("too late").errno(), libc::ETIMEDOUT);
     mount.close(writing.handle).await;
     mount.file("other", "three").await;
     let late = cancellation::scope(answered(), mount.fs.unlink(InodeId::ROOT, b"f")).await;
     assert_eq!(late.expect_err("too late").errno(), libc::ETIMEDOUT);
     let names = [b"other".as_slice(), b"f"].map(|name| (InodeId::ROOT, name));
-    let late = cancellation::scope(answered(), mount.fs.rename(names[0], names[1], RenameFlags::default())).await;
+    let late = cancellation::scope(
+        answered(),
+        mount.fs.rename(names[0], names[1], RenameFlags::default()),
+    )
+    .await;
     assert_eq!(late.expect_err("too late").errno(), libc::ETIMEDOUT);
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"two"[..]));
 }
@@ -576,12 +918,31 @@ async fn who_reads_and_may_write_keeps_his_version_until_somebody_writes() {
     other.write(writing.handle, 0, "two").await;
     other.close(writing.handle).await;
     // A writer without changes, as it is announced to the cluster before a name is removed.
-    mount.fs.inodes.get(ino).expect("open").hold(&mount.cluster).await.expect("hold");
+    mount
+        .fs
+        .inodes
+        .get(ino)
+        .expect("open")
+        .hold(&mount.cluster)
+        .await
+        .expect("hold");
     assert_eq!(mount.read(first.handle).await, "one");
     let second = mount.open(ino, libc::O_RDWR).await;
-    assert_eq!((mount.read(first.handle).await, mount.read(second.handle).await), ("one".into(), "two".into()));
+    assert_eq!(
+        (
+            mount.read(first.handle).await,
+            mount.read(second.handle).await
+        ),
+        ("one".into(), "two".into())
+    );
     mount.write(second.handle, 3, "!").await;
-    assert_eq!((mount.read(first.handle).await, mount.read(second.handle).await), ("two!".into(), "two!".into()));
+    assert_eq!(
+        (
+            mount.read(first.handle).await,
+            mount.read(second.handle).await
+        ),
+        ("two!".into(), "two!".into())
+    );
     mount.close(first.handle).await;
     mount.close(second.handle).await;
 }
@@ -599,19 +960,38 @@ async fn a_file_that_is_open_and_synced_can_be_written_on_after_its_session_has_
     assert_eq!(mount.read(daemon.handle).await, "onetwo");
     mount.write(daemon.handle, 6, "three").await;
     mount.fs.fsync(daemon.handle).await.expect("fsync");
-    assert_eq!(mount.cluster.content("db").as_deref(), Some(&b"onetwothree"[..]));
+    assert_eq!(
+        mount.cluster.content("db").as_deref(),
+        Some(&b"onetwothree"[..])
+    );
     let losing = mount.open(mount.file("log", "one").await, WRITE).await;
     mount.write(losing.handle, 0, "lost").await;
     mount.cluster.end_session();
-    mount.fs.write(losing.handle, WriteOffset::At(4), b"x").await.expect_err("something was lost with the session");
-    mount.fs.flush(losing.handle, NOBODY).await.expect_err("and its close says so");
+    mount
+        .fs
+        .write(losing.handle, WriteOffset::At(4), b"x")
+        .await
+        .expect_err("something was lost with the session");
+    mount
+        .fs
+        .flush(losing.handle, NOBODY)
+        .await
+        .expect_err("and its close says so");
     mount.fs.release(losing.handle).await;
     // A write that may depend on one version must not change another one.
     assert_eq!(mount.read(daemon.handle).await, "onetwothree");
     other.replace(ino, "other").await;
     mount.cluster.end_session();
-    mount.fs.write(daemon.handle, WriteOffset::At(0), b"x").await.expect_err("it may follow from what was read");
-    mount.fs.flush(daemon.handle, NOBODY).await.expect_err("and its close says so");
+    mount
+        .fs
+        .write(daemon.handle, WriteOffset::At(0), b"x")
+        .await
+        .expect_err("it may follow from what was read");
+    mount
+        .fs
+        .flush(daemon.handle, NOBODY)
+        .await
+        .expect_err("and its close says so");
     mount.fs.release(daemon.handle).await;
     assert_eq!(mount.cluster.content("db").as_deref(), Some(&b"other"[..]));
 }
@@ -625,9 +1005,16 @@ async fn who_opens_for_writing_does_not_suffer_from_a_session_that_has_ended() {
     mount.fs.fsync(daemon.handle).await.expect("fsync");
     mount.cluster.end_session();
     let writing = mount.open(ino, WRITE).await;
-    mount.fs.write(writing.handle, WriteOffset::End, b"three").await.expect("write");
+    mount
+        .fs
+        .write(writing.handle, WriteOffset::End, b"three")
+        .await
+        .expect("write");
     mount.close(writing.handle).await;
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"onetwothree"[..]));
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"onetwothree"[..])
+    );
     mount.cluster.end_session();
     mount.replace(ino, "four").await;
     mount.close(daemon.handle).await;
@@ -637,13 +1024,27 @@ async fn who_opens_for_writing_does_not_suffer_from_a_session_that_has_ended() {
 #[tokio::test]
 async fn the_writer_of_a_new_file_does_not_replace_one_that_holds_it() {
     let mount = Mount::new();
-    let file = NewFile { mode: 0o644, ..NewFile::default() };
-    let created = mount.cluster.create(InodeId::ROOT, b"f", file).await.expect("created");
+    let file = NewFile {
+        mode: 0o644,
+        ..NewFile::default()
+    };
+    let created = mount
+        .cluster
+        .create(InodeId::ROOT, b"f", file)
+        .await
+        .expect("created");
     let writing = mount.open(created.attr.ino, WRITE).await;
     mount.write(writing.handle, 0, "two").await;
     let inode = mount.fs.inodes.get(created.attr.ino).expect("open");
-    let late = mount.cluster.open_new_writer(&created).await.expect("a writer");
-    inode.install_new(late, created.attr).await.expect("left out");
+    let late = mount
+        .cluster
+        .open_new_writer(&created)
+        .await
+        .expect("a writer");
+    inode
+        .install_new(late, created.attr)
+        .await
+        .expect("left out");
     mount.close(writing.handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"two"[..]));
 }
@@ -651,13 +1052,32 @@ async fn the_writer_of_a_new_file_does_not_replace_one_that_holds_it() {
 #[tokio::test]
 async fn a_name_that_a_failed_creation_left_behind_is_free_when_the_cluster_has_heard_of_that() {
     let mount = Mount::new();
-    let file = NewFile { mode: 0o600, uid: 7, gid: 8, exclusive: false };
-    let create =
-        || async { mount.cluster.create(InodeId::ROOT, b"f", file).await.expect("created, the answer was lost") };
-    let hear = || async { mount.cluster.unlink(InodeId::ROOT, b"f").await.expect("its end") };
+    let file = NewFile {
+        mode: 0o600,
+        uid: 7,
+        gid: 8,
+        exclusive: false,
+    };
+    let create = || async {
+        mount
+            .cluster
+            .create(InodeId::ROOT, b"f", file)
+            .await
+            .expect("created, the answer was lost")
+    };
+    let hear = || async {
+        mount
+            .cluster
+            .unlink(InodeId::ROOT, b"f")
+            .await
+            .expect("its end")
+    };
     create().await;
     let (found, _) = tokio::join!(mount.fs.lookup(InodeId::ROOT, b"f"), hear());
-    assert_eq!(found.expect_err("nobody has written it").errno(), libc::ENOENT);
+    assert_eq!(
+        found.expect_err("nobody has written it").errno(),
+        libc::ENOENT
+    );
     create().await;
     let (made, _) = tokio::join!(mount.fs.mkdir(InodeId::ROOT, b"f", 0o755, (0, 0)), hear());
     assert_eq!(made.expect("made").attr.kind, FileKind::Directory);
@@ -673,9 +1093,17 @@ async fn a_name_that_a_failed_creation_left_behind_is_free_when_the_cluster_has_
 async fn a_failed_creation_does_not_hide_what_another_mount_has_published() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
-    mount.cluster.create(InodeId::ROOT, b"f", NewFile::default()).await.expect("created, the answer was lost");
+    mount
+        .cluster
+        .create(InodeId::ROOT, b"f", NewFile::default())
+        .await
+        .expect("created, the answer was lost");
     let published = async {
-        mount.cluster.unlink(InodeId::ROOT, b"f").await.expect("its end");
+        mount
+            .cluster
+            .unlink(InodeId::ROOT, b"f")
+            .await
+            .expect("its end");
         other.file("f", "theirs").await
     };
     let ((ino, handle), theirs) = tokio::join!(mount.create("f"), published);
@@ -691,9 +1119,17 @@ async fn a_handle_whose_bytes_are_lost_cannot_set_the_size() {
     let ino = mount.file("f", "one").await;
     let handover_log = HandoverLog::default();
     let inode = mount.fs.inodes.acquire(ino, super::inode::Role::Read);
-    let _recorded = handover_log.add(super::handover::HandoverRecord::Lost { handle: 7, ino }).expect("record");
-    mount.fs.handles.insert(7, super::file::Handle::Lost { inode, _recorded });
-    let cut = mount.fs.setattr(ino, Some(7), Some(1), SetAttr::default()).await;
+    let _recorded = handover_log
+        .add(super::handover::HandoverRecord::Lost { handle: 7, ino })
+        .expect("record");
+    mount
+        .fs
+        .handles
+        .insert(7, super::file::Handle::Lost { inode, _recorded });
+    let cut = mount
+        .fs
+        .setattr(ino, Some(7), Some(1), SetAttr::default())
+        .await;
     assert_eq!(cut.expect_err("its bytes are lost").errno(), libc::EIO);
     mount.fs.release(7).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one"[..]));
@@ -706,10 +1142,17 @@ async fn a_write_that_failed_half_way_is_not_published() {
     let writing = mount.open(ino, WRITE | libc::O_TRUNC).await;
     mount.cluster.fail_getattr(Some(ErrorCode::TimedOut));
     assert!(
-        mount.fs.drop_set_id(writing.handle, WriteOffset::At(0)).await.is_err(),
+        mount
+            .fs
+            .drop_set_id(writing.handle, WriteOffset::At(0))
+            .await
+            .is_err(),
         "whether it has such bits is not known"
     );
-    assert!(mount.fs.flush(writing.handle, NOBODY).await.is_err(), "close tells it");
+    assert!(
+        mount.fs.flush(writing.handle, NOBODY).await.is_err(),
+        "close tells it"
+    );
     mount.fs.release(writing.handle).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"old"[..]));
 }
@@ -721,10 +1164,17 @@ async fn a_first_write_that_failed_is_told_by_close() {
     let writing = mount.open(ino, WRITE).await;
     mount.cluster.fail_getattr(Some(ErrorCode::TimedOut));
     assert!(
-        mount.fs.drop_set_id(writing.handle, WriteOffset::At(0)).await.is_err(),
+        mount
+            .fs
+            .drop_set_id(writing.handle, WriteOffset::At(0))
+            .await
+            .is_err(),
         "whether it has such bits is not known"
     );
-    assert!(mount.fs.flush(writing.handle, NOBODY).await.is_err(), "close tells it");
+    assert!(
+        mount.fs.flush(writing.handle, NOBODY).await.is_err(),
+        "close tells it"
+    );
     mount.fs.release(writing.handle).await;
 }
 
@@ -732,12 +1182,37 @@ async fn a_first_write_that_failed_is_told_by_close() {
 async fn a_name_made_by_a_rename_is_looked_up_again() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
-    let renamed = async |flags| mount.fs.rename((InodeId::ROOT, b"f"), (InodeId::ROOT, b"g"), flags).await;
-    let forgotten = || mount.fs.coherence().with_settling(vec![], Instant::now() + Duration::from_secs(10));
+    let renamed = async |flags| {
+        mount
+            .fs
+            .rename((InodeId::ROOT, b"f"), (InodeId::ROOT, b"g"), flags)
+            .await
+    };
+    let forgotten = || {
+        mount
+            .fs
+            .coherence()
+            .with_settling(vec![], Instant::now() + Duration::from_secs(10))
+    };
     mount.fs.coherence().renew(Instant::now());
     renamed(RenameFlags::default()).await.expect("rename");
-    assert_eq!(forgotten(), [(InodeId::ROOT, b"g".to_vec())], "the kernel may have moved an older file there");
+    assert_eq!(
+        forgotten(),
+        [(InodeId::ROOT, b"g".to_vec())],
+        "the kernel may have moved an older file there"
+    );
     mount.fs.link(ino, InodeId::ROOT, b"f").await.expect("link");
-    renamed(RenameFlags { exchange: true, ..RenameFlags::default() }).await.expect("rename");
-    assert_eq!(forgotten(), [(InodeId::ROOT, b"g".to_vec()), (InodeId::ROOT, b"f".to_vec())]);
+    renamed(RenameFlags {
+        exchange: true,
+        ..RenameFlags::default()
+    })
+    .await
+    .expect("rename");
+    assert_eq!(
+        forgotten(),
+        [
+            (InodeId::ROOT, b"g".to_vec()),
+            (InodeId::ROOT, b"f".to_vec())
+        ]
+    );
 }

@@ -57,12 +57,21 @@ fn check_kept(name: &[u8]) -> Result<(), Error> {
             "attributes below user.dfs. are answered by dfs and cannot be changed",
         ));
     }
-    if is_kept(name) { Ok(()) } else { Err(Error::refused(libc::EOPNOTSUPP, "dfs does not keep this attribute")) }
+    if is_kept(name) {
+        Ok(())
+    } else {
+        Err(Error::refused(
+            libc::EOPNOTSUPP,
+            "dfs does not keep this attribute",
+        ))
+    }
 }
 
 /// Whether the cluster keeps attributes with this name. dfs answers for the others.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
-    [&b"user."[..], b"trusted.", b"security."].iter().any(|prefix| name.starts_with(prefix))
+    [&b"user."[..], b"trusted.", b"security."]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
         && !KERNEL_NAMES.contains(&name)
 }
 
@@ -71,9 +80,14 @@ impl<B: Backend> Fs<B> {
         match name {
             b"user.dfs.sha256" => self.sha256(ino).await,
             b"user.dfs.replicas" => self.replicas(ino).await,
-            _ if name.starts_with(VIRTUAL_PREFIX) => Err(Error::refused(libc::ENODATA, "no such attribute")),
+            _ if name.starts_with(VIRTUAL_PREFIX) => {
+                Err(Error::refused(libc::ENODATA, "no such attribute"))
+            }
             _ if is_kept(name) => Ok(self.backend.getxattr(ino, name).await?),
-            _ => Err(Error::refused(libc::EOPNOTSUPP, "dfs does not keep this attribute")),
+            _ => Err(Error::refused(
+                libc::EOPNOTSUPP,
+                "dfs does not keep this attribute",
+            )),
         }
     }
 
@@ -82,12 +96,23 @@ impl<B: Backend> Fs<B> {
     pub(crate) async fn listxattr(&self, ino: InodeId, is_root: bool) -> Result<Vec<u8>, Error> {
         let mut names = self.backend.listxattr(ino).await?;
         names.retain(|name| is_root || !name.starts_with(b"trusted."));
-        Ok(names.into_iter().flat_map(|name| name.into_iter().chain([0])).collect())
+        Ok(names
+            .into_iter()
+            .flat_map(|name| name.into_iter().chain([0]))
+            .collect())
     }
 
-    pub(crate) async fn setxattr(&self, ino: InodeId, name: &[u8], value: &[u8], mode: SetMode) -> Result<(), Error> {
+    pub(crate) async fn setxattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        mode: SetMode,
+    ) -> Result<(), Error> {
         check_kept(name)?;
-        self.backend.setxattr(ino, name, value, mode.create, mode.replace).await?;
+        self.backend
+            .setxattr(ino, name, value, mode.create, mode.replace)
+            .await?;
         self.coherence.changed_here(ino);
         Ok(())
     }
@@ -106,9 +131,17 @@ impl<B: Backend> Fs<B> {
     /// is kept for the next call.
     async fn sha256(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
         let reader = open_published(&*self.backend, ino).await.map_err(no_file)?;
-        let Some(reader) = reader else { return Err(Error::refused(libc::ENODATA, "never published")) };
-        let Layout::Replicated { file_id, size, chunks, .. } = reader.layout();
-        let (file_id, size) = (*file_id, *size);
+        let Some(reader) = reader else {
+            return Err(Error::refused(libc::ENODATA, "never published"));
+        };
+        let Layout::Replicated {
+            file_id,
+            size,
+            chunks,
+            ..
+        } = reader.layout();
+        let file_id = *file_id;
+        let size = *size;
         if let [chunk] = chunks.as_slice()
             && u64::from(chunk.length) == size
         {
@@ -120,7 +153,10 @@ impl<B: Backend> Fs<B> {
         while hashed.bytes < size {
             let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
             if pieces.iter().all(Bytes::is_empty) {
-                return Err(Error::refused(libc::EIO, "the version is shorter than its layout says"));
+                return Err(Error::refused(
+                    libc::EIO,
+                    "the version is shorter than its layout says",
+                ));
             }
             for piece in pieces {
                 hashed.bytes += piece.len() as u64;
@@ -133,7 +169,11 @@ impl<B: Backend> Fs<B> {
     /// The nodes of each chunk, one line per chunk: its index, then the names of the nodes. Truncated to the largest
     /// possible value.
     async fn replicas(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let (_, layout, nodes) = self.backend.layout(ino).await.map_err(|error| no_file(error.into()))?;
+        let (_, layout, nodes) = self
+            .backend
+            .layout(ino)
+            .await
+            .map_err(|error| no_file(error.into()))?;
         let Layout::Replicated { chunks, .. } = layout;
         let mut text = String::new();
         for (index, chunk) in chunks.iter().enumerate() {
@@ -149,7 +189,8 @@ impl<B: Backend> Fs<B> {
                 line.push_str(" hole");
             }
             if text.len() + line.len() + 64 > VALUE_MAX {
-                writeln!(text, "... {} more chunks", chunks.len() - index).expect("writing to a String cannot fail");
+                writeln!(text, "... {} more chunks", chunks.len() - index)
+                    .expect("writing to a String cannot fail");
                 break;
             }
             text.push_str(&line);

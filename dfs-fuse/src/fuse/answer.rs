@@ -15,7 +15,9 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{Dfs, mounts::Trouble};
 use dfs_proto::metrics::{Counter, Family, Latencies, Registry, latencies_by};
-use fuser::{Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr};
+use fuser::{
+    Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
+};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -79,7 +81,10 @@ impl Default for Counters {
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (requests, refusals, failures) = self.counts();
-        write!(f, "{requests} requests, {refusals} refused, {failures} failed")
+        write!(
+            f,
+            "{requests} requests, {refusals} refused, {failures} failed"
+        )
     }
 }
 
@@ -87,7 +92,11 @@ impl Counters {
     /// Number of operations: all, refused, and failed.
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        (count(&self.requests), count(&self.refusals), count(&self.failures))
+        (
+            count(&self.requests),
+            count(&self.refusals),
+            count(&self.failures),
+        )
     }
 
     pub(crate) fn last_error(&self) -> Option<Trouble> {
@@ -97,22 +106,37 @@ impl Counters {
     /// Adds the counters to `registry`.
     pub(crate) fn register(&self, registry: &mut Registry) {
         let help = "Time until the kernel got the answer, by operation";
-        registry.register("dfs_mount_operation_duration_seconds", help, self.answered.clone());
+        registry.register(
+            "dfs_mount_operation_duration_seconds",
+            help,
+            self.answered.clone(),
+        );
         let help = "Operations refused for ordinary reasons, such as a name that does not exist, and those that failed";
         registry.register("dfs_mount_operation_errors", help, self.errors.clone());
-        registry.register("dfs_mount_read_bytes", "Bytes that the kernel has read", self.read_bytes.clone());
-        registry.register("dfs_mount_written_bytes", "Bytes that the kernel has written", self.written_bytes.clone());
+        registry.register(
+            "dfs_mount_read_bytes",
+            "Bytes that the kernel has read",
+            self.read_bytes.clone(),
+        );
+        registry.register(
+            "dfs_mount_written_bytes",
+            "Bytes that the kernel has written",
+            self.written_bytes.clone(),
+        );
     }
 
     /// An operation is answered that was asked for at `began`.
     fn took(&self, operation: Operation, began: Instant) {
         let label = [("operation", operation.name())];
-        self.answered.get_or_create(&label).observe(began.elapsed().as_secs_f64());
+        self.answered
+            .get_or_create(&label)
+            .observe(began.elapsed().as_secs_f64());
     }
 
     /// Answers a read.
     pub(super) fn reply_data(&self, pieces: &[Bytes], reply: ReplyData) {
-        self.read_bytes.inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
+        self.read_bytes
+            .inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
         match pieces {
             [] => reply.data(&[]),
             [whole] => reply.data(whole),
@@ -128,14 +152,28 @@ impl Counters {
 
     /// Logs the error of an operation and returns its errno. No other function does this.
     pub(super) fn errno(&self, asked: Asked, error: &Error) -> Errno {
-        let (operation, ino) = (asked.operation.name(), asked.ino.0);
-        let outcome = if error.is_remarkable() { "failed" } else { "refused" };
-        self.errors.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
+        let operation = asked.operation.name();
+        let ino = asked.ino.0;
+        let outcome = if error.is_remarkable() {
+            "failed"
+        } else {
+            "refused"
+        };
+        self.errors
+            .get_or_create(&[("operation", operation), ("outcome", outcome)])
+            .inc();
         if error.is_remarkable() {
             self.failures.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(operation, ino, %error, "operation failed");
-            let at = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            let trouble = Trouble { operation: operation.to_owned(), ino, text: error.to_string(), at_s: at.as_secs() };
+            let at = SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            let trouble = Trouble {
+                operation: operation.to_owned(),
+                ino,
+                text: error.to_string(),
+                at_s: at.as_secs(),
+            };
             *self.last_error.lock() = Some(trouble);
         } else {
             self.refusals.fetch_add(1, Ordering::Relaxed);
@@ -147,7 +185,12 @@ impl Counters {
 
 pub(super) fn reply_entry(fs: &Fs<Dfs>, found: &Found, reply: ReplyEntry) {
     let entry_ttl = fs.coherence().entry_ttl();
-    reply.entry_with_ttls(&found.ttl, &entry_ttl, &convert::attr(&found.attr), Generation(0));
+    reply.entry_with_ttls(
+        &found.ttl,
+        &entry_ttl,
+        &convert::attr(&found.attr),
+        Generation(0),
+    );
 }
 
 pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<Found, Errno>) + Send + 'static {
@@ -158,7 +201,10 @@ pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<Found, Errno>) 
 }
 
 /// Answers with an extended attribute, or only with its length if the program has room for `size` = 0 bytes.
-pub(super) fn reply_xattr(size: u32, reply: ReplyXattr) -> impl FnOnce(Result<Vec<u8>, Errno>) + Send + 'static {
+pub(super) fn reply_xattr(
+    size: u32,
+    reply: ReplyXattr,
+) -> impl FnOnce(Result<Vec<u8>, Errno>) + Send + 'static {
     move |outcome| match outcome {
         Ok(value) => match u32::try_from(value.len()) {
             Ok(length) if size == 0 => reply.size(length),
@@ -171,12 +217,17 @@ pub(super) fn reply_xattr(size: u32, reply: ReplyXattr) -> impl FnOnce(Result<Ve
 
 /// Whether an operation has failed but may still take effect.
 pub(super) fn is_uncertain<T>(outcome: &Result<T, Error>) -> bool {
-    outcome.as_ref().is_err_and(|error| error.errno() == libc::EIO)
+    outcome
+        .as_ref()
+        .is_err_and(|error| error.errno() == libc::EIO)
 }
 
 /// The answer to a repeated request that cannot be repeated safely.
 fn outcome_unknown() -> Error {
-    Error::refused(libc::EIO, "the process that was asked before has died: the outcome is unknown")
+    Error::refused(
+        libc::EIO,
+        "the process that was asked before has died: the outcome is unknown",
+    )
 }
 
 /// For operations whose unclaimed outcome needs no cleanup.
@@ -195,11 +246,25 @@ async fn late(dfs: &Dfs, limit: Duration, moves_chunks: bool) {
 impl Adapter {
     /// Creates an adapter for `fs` on `dfs`. Answers run on `runtime` and take at most a few times the deadline of
     /// `dfs`, or longer if a slow link is busy with them.
-    pub(crate) fn new(fs: Arc<Fs<Dfs>>, dfs: Dfs, runtime: Handle, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(
+        fs: Arc<Fs<Dfs>>,
+        dfs: Dfs,
+        runtime: Handle,
+        counters: Arc<Counters>,
+    ) -> Self {
         let flights = Arc::default();
         runtime.spawn(watch(Arc::downgrade(&flights)));
         let gate = Arc::default();
-        Self { fs, dfs, runtime, counters, flights, gate, has_local_locks: false, may_repeat: false }
+        Self {
+            fs,
+            dfs,
+            runtime,
+            counters,
+            flights,
+            gate,
+            has_local_locks: false,
+            may_repeat: false,
+        }
     }
 
     /// Allows all requests that the kernel sends again to be repeated, because the previous process has ended in good
@@ -237,20 +302,32 @@ impl Adapter {
     }
 
     /// Runs `work`, which probably finishes at once, and passes the outcome to `reply`.
-    pub(super) fn answer<T, W>(&self, asked: Asked, work: W, reply: impl FnOnce(Result<T, Errno>) + Send + 'static)
-    where
+    pub(super) fn answer<T, W>(
+        &self,
+        asked: Asked,
+        work: W,
+        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
+    ) where
         T: Send + 'static,
         W: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let mut answer = Box::pin(self.answering(asked, work, forget, reply));
         let _runtime = self.runtime.enter();
-        let first = catch_unwind(AssertUnwindSafe(|| answer.as_mut().poll(&mut Context::from_waker(Waker::noop()))));
+        let first = catch_unwind(AssertUnwindSafe(|| {
+            answer
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+        }));
         match first {
             Ok(poll) if poll.is_pending() => drop(self.runtime.spawn(answer)),
             Ok(_) => {}
             // The reply is dropped and answers EIO. The mount continues.
             Err(_) => {
-                tracing::error!(asked.operation = asked.operation.name(), ino = asked.ino.0, "an operation panicked")
+                tracing::error!(
+                    asked.operation = asked.operation.name(),
+                    ino = asked.ino.0,
+                    "an operation panicked"
+                )
             }
         }
     }
@@ -267,12 +344,20 @@ impl Adapter {
         let _runtime = self.runtime.enter();
         let began = Instant::now();
         let work = std::pin::pin!(work);
-        let polled = catch_unwind(AssertUnwindSafe(|| work.poll(&mut Context::from_waker(Waker::noop()))));
+        let polled = catch_unwind(AssertUnwindSafe(|| {
+            work.poll(&mut Context::from_waker(Waker::noop()))
+        }));
         let outcome = match polled {
-            Ok(Poll::Ready(outcome)) => outcome?.map_err(|error| self.counters.errno(asked, &error)),
+            Ok(Poll::Ready(outcome)) => {
+                outcome?.map_err(|error| self.counters.errno(asked, &error))
+            }
             Ok(Poll::Pending) => return None,
             Err(_) => {
-                tracing::error!(asked.operation = asked.operation.name(), ino = asked.ino.0, "an operation panicked");
+                tracing::error!(
+                    asked.operation = asked.operation.name(),
+                    ino = asked.ino.0,
+                    "an operation panicked"
+                );
                 Err(Errno::EIO)
             }
         };
@@ -283,8 +368,12 @@ impl Adapter {
 
     /// Runs `work`, which needs the cluster, and passes the outcome to `reply`. It starts on the runtime: started on
     /// this thread, every message to a task of the runtime would have to wake the runtime.
-    pub(super) fn ask<T, W>(&self, asked: Asked, work: W, reply: impl FnOnce(Result<T, Errno>) + Send + 'static)
-    where
+    pub(super) fn ask<T, W>(
+        &self,
+        asked: Asked,
+        work: W,
+        reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
+    ) where
         T: Send + 'static,
         W: Future<Output = Result<T, Error>> + Send + 'static,
     {
@@ -304,7 +393,10 @@ impl Adapter {
         G: FnOnce(T) -> B + Send + 'static,
         B: Future<Output = ()> + Send + 'static,
     {
-        drop(self.runtime.spawn(self.answering(asked, work, give_back, reply)));
+        drop(
+            self.runtime
+                .spawn(self.answering(asked, work, give_back, reply)),
+        );
     }
 
     fn answering<T, W, G, B>(
@@ -320,18 +412,27 @@ impl Adapter {
         G: FnOnce(T) -> B + Send + 'static,
         B: Future<Output = ()> + Send + 'static,
     {
-        let (dfs, limit) = (self.dfs.clone(), asked.time_limit(self.dfs.options().deadline));
-        let (counters, flights, fs) = (Arc::clone(&self.counters), Arc::clone(&self.flights), Arc::clone(&self.fs));
+        let dfs = self.dfs.clone();
+        let limit = asked.time_limit(self.dfs.options().deadline);
+        let counters = Arc::clone(&self.counters);
+        let flights = Arc::clone(&self.flights);
+        let fs = Arc::clone(&self.fs);
         counters.requests.fetch_add(1, Ordering::Relaxed);
-        let (timed, began) = (Arc::clone(&counters), Instant::now());
+        let timed = Arc::clone(&counters);
+        let began = Instant::now();
         let reply = move |outcome| {
             timed.took(asked.operation, began);
             reply(outcome);
         };
         // Entered before the work begins, so that shutting the gate also waits for requests that have not started yet.
         // Waiting for a lock does not count, because it may take for ever, and it continues in the next process.
-        let (gate, waits_for_lock) = (Arc::clone(&self.gate), asked.operation == Operation::SetlkWait);
-        let inside = if waits_for_lock { None } else { gate.try_enter() };
+        let gate = Arc::clone(&self.gate);
+        let waits_for_lock = asked.operation == Operation::SetlkWait;
+        let inside = if waits_for_lock {
+            None
+        } else {
+            gate.try_enter()
+        };
         let is_uncertain_already = self.is_uncertain_already(asked);
         async move {
             let _inside = match inside {
@@ -357,7 +458,9 @@ impl Adapter {
                     }
                 }
             };
-            if asked.operation.changes_names() && outcome.as_ref().map_or_else(|_| true, is_uncertain) {
+            if asked.operation.changes_names()
+                && outcome.as_ref().map_or_else(|_| true, is_uncertain)
+            {
                 fs.doubt();
             }
             match outcome {
@@ -418,16 +521,33 @@ mod tests {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
         let dfs = Dfs::connect_admin(options).await.expect("valid options");
-        let options =
-            fs::Options { root: InodeId::ROOT, write_once: false, cache_ttl: Duration::ZERO, keeps_killed: false };
+        let options = fs::Options {
+            root: InodeId::ROOT,
+            write_once: false,
+            cache_ttl: Duration::ZERO,
+            keeps_killed: false,
+        };
         let fs = Arc::new(Fs::new(dfs.clone(), options, HandoverLog::default()));
         let adapter = Adapter::new(fs, dfs, Handle::current(), Arc::default());
-        let asked = Asked { operation: Operation::Append, ino: INodeNo(2), pid: 0, is_resent: false };
-        let (outcome, inside) = adapter.at_once(asked, async { Some(Ok(())) }).expect("it need not wait");
+        let asked = Asked {
+            operation: Operation::Append,
+            ino: INodeNo(2),
+            pid: 0,
+            is_resent: false,
+        };
+        let (outcome, inside) = adapter
+            .at_once(asked, async { Some(Ok(())) })
+            .expect("it need not wait");
         outcome.expect("written");
-        assert!(!adapter.gate().shut(Duration::from_millis(10)).await, "not answered yet");
+        assert!(
+            !adapter.gate().shut(Duration::from_millis(10)).await,
+            "not answered yet"
+        );
         drop(inside);
         assert!(adapter.gate().shut(Duration::from_secs(60)).await);
-        assert!(adapter.at_once(asked, async { Some(Ok(())) }).is_none(), "the next process does it");
+        assert!(
+            adapter.at_once(asked, async { Some(Ok(())) }).is_none(),
+            "the next process does it"
+        );
     }
 }

@@ -42,7 +42,11 @@ pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
 
 fn system_time(ns: i64) -> SystemTime {
     let distance = Duration::from_nanos(ns.unsigned_abs());
-    if ns < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
+    if ns < 0 {
+        UNIX_EPOCH - distance
+    } else {
+        UNIX_EPOCH + distance
+    }
 }
 
 /// Decodes a time that a program sets.
@@ -68,7 +72,11 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: attr.size,
-        blocks: if attr.kind == FileKind::File { attr.size.div_ceil(512) } else { 0 },
+        blocks: if attr.kind == FileKind::File {
+            attr.size.div_ceil(512)
+        } else {
+            0
+        },
         atime: system_time(attr.atime_ns),
         mtime: system_time(attr.mtime_ns),
         ctime: system_time(attr.ctime_ns),
@@ -112,7 +120,11 @@ pub(super) fn fopen_flags(opened: Opened) -> FopenFlags {
         Caching::Fresh => FopenFlags::empty(),
         Caching::Bypass => FopenFlags::FOPEN_DIRECT_IO,
     };
-    if opened.wants_flush { pages } else { pages | FopenFlags::FOPEN_NOFLUSH }
+    if opened.wants_flush {
+        pages
+    } else {
+        pages | FopenFlags::FOPEN_NOFLUSH
+    }
 }
 
 /// Tells the kernel how to use its cache for the listing of an open directory.
@@ -134,7 +146,16 @@ pub(super) fn reply_statfs(space: &StatFs, reply: ReplyStatfs) {
     let free = units(space.capacity_bytes.saturating_sub(space.used_bytes));
     let available = units(space.available_bytes).min(free);
     let inodes = space.inodes.saturating_add(INODES_FREE);
-    reply.statfs(units(space.capacity_bytes), free, available, inodes, INODES_FREE, unit, 255, unit);
+    reply.statfs(
+        units(space.capacity_bytes),
+        free,
+        available,
+        inodes,
+        INODES_FREE,
+        unit,
+        255,
+        unit,
+    );
 }
 
 #[cfg(test)]
@@ -144,7 +165,10 @@ mod tests {
     #[test]
     fn times_after_the_epoch_round_trip() {
         for ns in [0, 1, 1_700_000_000_123_456_789, i64::MAX] {
-            assert_eq!(set_time(TimeOrNow::SpecificTime(system_time(ns))), SetTime::At(ns));
+            assert_eq!(
+                set_time(TimeOrNow::SpecificTime(system_time(ns))),
+                SetTime::At(ns)
+            );
         }
     }
 
@@ -152,11 +176,20 @@ mod tests {
     fn times_before_the_epoch_are_put_right() {
         // This is how fuser passes -2 s + 0.5 s.
         let wrong = UNIX_EPOCH - Duration::new(2, 500_000_000);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(wrong)), SetTime::At(-1_500_000_000));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(wrong)),
+            SetTime::At(-1_500_000_000)
+        );
         let whole = UNIX_EPOCH - Duration::new(7, 0);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(whole)), SetTime::At(-7_000_000_000));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(whole)),
+            SetTime::At(-7_000_000_000)
+        );
         let far = UNIX_EPOCH - Duration::new(u64::MAX >> 1, 0);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(far)), SetTime::At(-i64::MAX));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(far)),
+            SetTime::At(-i64::MAX)
+        );
     }
 
     #[test]

@@ -48,7 +48,12 @@ pub(crate) struct Asked {
 
 impl Asked {
     pub(super) fn new(operation: Operation, ino: INodeNo, req: &Request) -> Self {
-        Self { operation, ino, pid: req.pid(), is_resent: req.unique().0 & RESENT_BIT != 0 }
+        Self {
+            operation,
+            ino,
+            pid: req.pid(),
+            is_resent: req.unique().0 & RESENT_BIT != 0,
+        }
     }
 
     /// How long the operation may take, given the deadline of one call to the cluster.
@@ -132,8 +137,19 @@ impl Flights {
     pub(super) fn begin(self: &Arc<Self>, asked: Asked) -> FlightGuard {
         let (end, ending) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.table.lock().insert(number, Flight { asked, begun: Instant::now(), end });
-        FlightGuard { flights: Arc::clone(self), number, ending }
+        self.table.lock().insert(
+            number,
+            Flight {
+                asked,
+                begun: Instant::now(),
+                end,
+            },
+        );
+        FlightGuard {
+            flights: Arc::clone(self),
+            number,
+            ending,
+        }
     }
 
     fn end(&self, number: u64, why: Ending) {
@@ -168,8 +184,11 @@ impl Flights {
 
     fn suspects(&self) -> Vec<(u64, Asked)> {
         let table = self.table.lock();
-        let old = table.iter().filter(|(_, flight)| flight.asked.pid != 0 && flight.begun.elapsed() >= POLL_INTERVAL);
-        old.map(|(number, flight)| (*number, flight.asked)).collect()
+        let old = table
+            .iter()
+            .filter(|(_, flight)| flight.asked.pid != 0 && flight.begun.elapsed() >= POLL_INTERVAL);
+        old.map(|(number, flight)| (*number, flight.asked))
+            .collect()
     }
 }
 
@@ -177,20 +196,28 @@ impl Flights {
 pub(crate) async fn watch(flights: Weak<Flights>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let Some(flights) = flights.upgrade() else { return };
+        let Some(flights) = flights.upgrade() else {
+            return;
+        };
         let suspects = flights.suspects();
         if suspects.is_empty() {
             continue;
         }
         let look = spawn_blocking(move || {
-            let doomed = suspects.into_iter().filter_map(|(number, asked)| match caller::pending(asked.pid) {
-                Pending::Kill => Some((number, Ending::Killed)),
-                Pending::Signal if asked.operation == Operation::SetlkWait => Some((number, Ending::Interrupted)),
-                Pending::Signal | Pending::Nothing => None,
+            let doomed = suspects.into_iter().filter_map(|(number, asked)| {
+                match caller::pending(asked.pid) {
+                    Pending::Kill => Some((number, Ending::Killed)),
+                    Pending::Signal if asked.operation == Operation::SetlkWait => {
+                        Some((number, Ending::Interrupted))
+                    }
+                    Pending::Signal | Pending::Nothing => None,
+                }
             });
             doomed.collect::<Vec<_>>()
         });
         let Ok(doomed) = look.await else { return };
-        doomed.into_iter().for_each(|(number, why)| flights.end(number, why));
+        doomed
+            .into_iter()
+            .for_each(|(number, why)| flights.end(number, why));
     }
 }

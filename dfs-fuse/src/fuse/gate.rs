@@ -37,7 +37,11 @@ impl Drop for Inside {
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { inside: AtomicUsize::new(0), left: Notify::new(), is_shut: watch::Sender::new(false) }
+        Self {
+            inside: AtomicUsize::new(0),
+            left: Notify::new(),
+            is_shut: watch::Sender::new(false),
+        }
     }
 }
 
@@ -90,7 +94,10 @@ mod tests {
     async fn a_shut_gate_waits_for_those_inside_and_keeps_others_out() {
         let gate = Arc::new(Gate::default());
         let inside = gate.enter().await;
-        assert!(!gate.shut(Duration::from_millis(10)).await, "somebody is inside");
+        assert!(
+            !gate.shut(Duration::from_millis(10)).await,
+            "somebody is inside"
+        );
         let other = gate.try_enter().expect("open again");
         let shutting = tokio::spawn({
             let gate = Arc::clone(&gate);

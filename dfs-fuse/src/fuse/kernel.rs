@@ -55,13 +55,20 @@ struct Below {
 impl Below {
     fn new(mountpoint: PathBuf) -> Self {
         let is_used_elsewhere = Arc::default();
-        let (place, found) = (mountpoint.clone(), Arc::downgrade(&is_used_elsewhere));
+        let place = mountpoint.clone();
+        let found = Arc::downgrade(&is_used_elsewhere);
         // This takes a while with many containers, and requests must not wait for it.
-        let watching = std::thread::Builder::new().name("mounts".into()).spawn(move || watch_others(&place, &found));
+        let watching = std::thread::Builder::new()
+            .name("mounts".into())
+            .spawn(move || watch_others(&place, &found));
         if let Err(error) = watching {
             tracing::warn!(%error, "mounts of containers inside this one are not noticed");
         }
-        Self { mountpoint, known: Mutex::new(None), is_used_elsewhere }
+        Self {
+            mountpoint,
+            known: Mutex::new(None),
+            is_used_elsewhere,
+        }
     }
 
     fn look(&self) -> bool {
@@ -76,11 +83,14 @@ impl Below {
             return *found;
         }
         // Opened before it is read, so that a change in between is noticed the next time.
-        let read = File::open(mount_table::TABLE).and_then(|table| Ok((table, mount_table::read()?)));
+        let read =
+            File::open(mount_table::TABLE).and_then(|table| Ok((table, mount_table::read()?)));
         match read {
             Ok((table, mounts)) => {
                 let device = device_at(&mounts, &self.mountpoint);
-                let found = device.is_some_and(|device| mount_table::is_built_on(&mounts, device, &self.mountpoint));
+                let found = device.is_some_and(|device| {
+                    mount_table::is_built_on(&mounts, device, &self.mountpoint)
+                });
                 *known = Some((table, found));
                 found
             }
@@ -93,15 +103,22 @@ impl Below {
 }
 
 fn device_at(mounts: &[Mount], mountpoint: &Path) -> Option<(u32, u32)> {
-    mounts.iter().rfind(|mount| mount.path == mountpoint && mount.is_dfs()).map(|mount| mount.device)
+    mounts
+        .iter()
+        .rfind(|mount| mount.path == mountpoint && mount.is_dfs())
+        .map(|mount| mount.device)
 }
 
 /// Checks the mounts that other processes see, until the result is no longer used.
 fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
     while let Some(found) = found.upgrade() {
-        let device = mount_table::read().ok().and_then(|mounts| device_at(&mounts, mountpoint));
-        let depends =
-            |device| mount_table::of_others().any(|mounts| mount_table::is_built_on(&mounts, device, mountpoint));
+        let device = mount_table::read()
+            .ok()
+            .and_then(|mounts| device_at(&mounts, mountpoint));
+        let depends = |device| {
+            mount_table::of_others()
+                .any(|mounts| mount_table::is_built_on(&mounts, device, mountpoint))
+        };
         found.store(device.is_some_and(depends), Ordering::Relaxed);
         drop(found);
         std::thread::sleep(LOOK_INTERVAL);
@@ -111,25 +128,45 @@ fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
 /// Whether the kernel can forget all names at once, judged by its version.
 fn knows_epochs() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map_while(|number| number.parse::<u32>().ok());
     (numbers.next(), numbers.next()) >= (Some(6), Some(16))
 }
 
 /// Whether a mount was made or removed since the table was opened or last checked.
 fn has_changed(table: &File) -> bool {
-    let mut asked = libc::pollfd { fd: table.as_raw_fd(), events: libc::POLLPRI, revents: 0 };
+    let mut asked = libc::pollfd {
+        fd: table.as_raw_fd(),
+        events: libc::POLLPRI,
+        revents: 0,
+    };
     // SAFETY: the pointer is to one valid entry, and the call does not wait.
     let found = unsafe { libc::poll(&raw mut asked, 1, 0) };
     found != 0
 }
 
 impl Kernel {
-    pub(crate) fn new(root: InodeId, notifier: Notifier, device: OwnedFd, mountpoint: PathBuf) -> Self {
-        Self { root, notifier, device: device.into(), below: Below::new(mountpoint) }
+    pub(crate) fn new(
+        root: InodeId,
+        notifier: Notifier,
+        device: OwnedFd,
+        mountpoint: PathBuf,
+    ) -> Self {
+        Self {
+            root,
+            notifier,
+            device: device.into(),
+            below: Below::new(mountpoint),
+        }
     }
 
     fn number(&self, ino: InodeId) -> INodeNo {
-        if ino == self.root { INodeNo::ROOT } else { INodeNo(ino.0) }
+        if ino == self.root {
+            INodeNo::ROOT
+        } else {
+            INodeNo(ino.0)
+        }
     }
 }
 
@@ -164,29 +201,51 @@ fn say(what: &str, ino: InodeId, outcome: io::Result<()>) {
 
 impl coherence::Kernel for Kernel {
     fn forget_attr(&self, ino: InodeId) {
-        say("attributes", ino, self.notifier.inval_inode(self.number(ino), -1, 0));
+        say(
+            "attributes",
+            ino,
+            self.notifier.inval_inode(self.number(ino), -1, 0),
+        );
     }
 
     fn forget_bytes(&self, ino: InodeId, offset: u64) {
         let offset = i64::try_from(offset).expect("files are shorter than 2^63 bytes");
-        say("the end of a file", ino, self.notifier.inval_inode(self.number(ino), offset, 0));
+        say(
+            "the end of a file",
+            ino,
+            self.notifier.inval_inode(self.number(ino), offset, 0),
+        );
     }
 
     fn lengthen(&self, ino: InodeId, size: u64, last: u8) {
         // The kernel derives the size from the byte that it has to store.
-        say("a size", ino, self.notifier.store(self.number(ino), size - 1, &[last]));
+        say(
+            "a size",
+            ino,
+            self.notifier.store(self.number(ino), size - 1, &[last]),
+        );
     }
 
     fn forget_listing(&self, dir: InodeId) {
         // Drops all pages of the directory, which contain the listing.
-        say("a listing", dir, self.notifier.inval_inode(self.number(dir), 0, 0));
+        say(
+            "a listing",
+            dir,
+            self.notifier.inval_inode(self.number(dir), 0, 0),
+        );
     }
 
     fn forget_entry(&self, parent: InodeId, name: &[u8]) {
         let written = (&self.device).write(&expire(self.number(parent), name));
         // The kernel does not know most of the names.
         let is_unknown = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        let outcome = written.map(drop).or_else(|error| if is_unknown(&error) { Ok(()) } else { Err(error) });
+        let outcome = written.map(drop).or_else(|error| {
+            if is_unknown(&error) {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        });
         say("a name", parent, outcome);
     }
 
@@ -200,6 +259,10 @@ impl coherence::Kernel for Kernel {
             return knows_epochs();
         }
         let written = (&self.device).write(&notification(NOTIFY_INC_EPOCH, &[]));
-        written.inspect_err(|error| tracing::debug!(%error, "the kernel cannot forget all names at once")).is_ok()
+        written
+            .inspect_err(
+                |error| tracing::debug!(%error, "the kernel cannot forget all names at once"),
+            )
+            .is_ok()
     }
 }

@@ -30,10 +30,17 @@ pub(crate) async fn keep(fs: Weak<Fs<Dfs>>, dfs: Dfs) {
     loop {
         let Some(fs) = fs.upgrade() else { return };
         let bound = fs.coherence().bound();
-        let until = fs.coherence().leased_until().unwrap_or_else(|| Instant::now() + bound.max(RETRY_PAUSE));
+        let until = fs
+            .coherence()
+            .leased_until()
+            .unwrap_or_else(|| Instant::now() + bound.max(RETRY_PAUSE));
         let own = fs.coherence().is_in_doubt();
         fs.coherence().forget_again(Instant::now());
-        let wait = if is_urgent { Duration::ZERO } else { WAIT_MAX.min(bound / WAITS_PER_BOUND) };
+        let wait = if is_urgent {
+            Duration::ZERO
+        } else {
+            WAIT_MAX.min(bound / WAITS_PER_BOUND)
+        };
         // The time limit also covers the search for a session.
         let answer = tokio::select! {
             () = fs.coherence().urged(), if !is_urgent => {
@@ -64,26 +71,48 @@ pub(crate) async fn keep(fs: Weak<Fs<Dfs>>, dfs: Dfs) {
 
 fn lose(fs: &Fs<Dfs>, why: &str) {
     if fs.lose_lease() {
-        tracing::info!(why, "other clients may have changed what the kernel has cached: it asks for everything again");
+        tracing::info!(
+            why,
+            "other clients may have changed what the kernel has cached: it asks for everything again"
+        );
     }
 }
 
-async fn take(fs: &Arc<Fs<Dfs>>, changes: Changes, until: Instant, forgetting: &mut Option<JoinHandle<()>>) {
+async fn take(
+    fs: &Arc<Fs<Dfs>>,
+    changes: Changes,
+    until: Instant,
+    forgetting: &mut Option<JoinHandle<()>>,
+) {
     if changes.is_reset {
-        lose(fs, "the metadata leader does not know any more what changed");
+        lose(
+            fs,
+            "the metadata leader does not know any more what changed",
+        );
     }
     fs.coherence().attrs_changed(&changes.inodes);
     let dirs: Vec<InodeId> = changes.entries.iter().map(|(dir, _)| *dir).collect();
-    dirs.into_iter().for_each(|dir| fs.coherence().changed_here(dir));
-    changes.entries.iter().for_each(|(dir, name)| fs.unsee(*dir, name));
-    let entries = fs.coherence().with_settling(changes.entries, Instant::now());
+    dirs.into_iter()
+        .for_each(|dir| fs.coherence().changed_here(dir));
+    changes
+        .entries
+        .iter()
+        .for_each(|(dir, name)| fs.unsee(*dir, name));
+    let entries = fs
+        .coherence()
+        .with_settling(changes.entries, Instant::now());
     if !entries.is_empty() && !forget(fs, entries, until, forgetting).await {
-        lose(fs, "a directory is busy, so the kernel cannot forget single names");
+        lose(
+            fs,
+            "a directory is busy, so the kernel cannot forget single names",
+        );
     }
     if let Some(as_of) = changes.as_of
         && fs.coherence().renew(as_of)
     {
-        tracing::info!("the cluster now reports what other clients change: the kernel may cache names and attributes");
+        tracing::info!(
+            "the cluster now reports what other clients change: the kernel may cache names and attributes"
+        );
     }
 }
 

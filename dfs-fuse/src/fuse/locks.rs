@@ -37,13 +37,28 @@ pub(super) struct Range {
 
 impl Range {
     pub(super) fn request(self, class: Class, owner: LockOwner) -> LockRequest {
-        let kind = if self.typ == libc::F_WRLCK { Kind::Exclusive } else { Kind::Shared };
-        LockRequest { class, owner: owner.0, kind, start: self.start, end: self.end, pid: self.pid }
+        let kind = if self.typ == libc::F_WRLCK {
+            Kind::Exclusive
+        } else {
+            Kind::Shared
+        };
+        LockRequest {
+            class,
+            owner: owner.0,
+            kind,
+            start: self.start,
+            end: self.end,
+            pid: self.pid,
+        }
     }
 
     /// The most likely system call for such a range.
     fn likely_class(self) -> Class {
-        if self.start == 0 && self.end == i64::MAX as u64 { Class::Whole } else { Class::Record }
+        if self.start == 0 && self.end == i64::MAX as u64 {
+            Class::Whole
+        } else {
+            Class::Record
+        }
     }
 }
 
@@ -74,7 +89,10 @@ async fn class_of(pid: u32, range: Range) -> Result<Class, Error> {
 
 /// The process that has sent a request.
 pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> Process {
-    Process { owner: owner.map(|owner| owner.0), thread: req.pid() }
+    Process {
+        owner: owner.map(|owner| owner.0),
+        thread: req.pid(),
+    }
 }
 
 impl Adapter {
@@ -93,21 +111,36 @@ impl Adapter {
                 let published = fs.publish_locked(fh.0).await;
                 // The kernel uses different owners for the two classes, so one of the calls finds nothing.
                 for class in [Class::Record, Class::Whole] {
-                    fs.unlock(fs.inode(ino.0), range.request(class, owner)).await;
+                    fs.unlock(fs.inode(ino.0), range.request(class, owner))
+                        .await;
                 }
                 published
             };
             return self.empty(Asked::new(Operation::Unlock, ino, req), work, reply);
         }
-        let asked = Asked::new(if sleep { Operation::SetlkWait } else { Operation::Setlk }, ino, req);
+        let asked = Asked::new(
+            if sleep {
+                Operation::SetlkWait
+            } else {
+                Operation::Setlk
+            },
+            ino,
+            req,
+        );
         let given_up = Arc::new(AtomicBool::new(false));
-        let (back, stop) = (Arc::clone(&self.fs), Arc::clone(&given_up));
+        let back = Arc::clone(&self.fs);
+        let stop = Arc::clone(&given_up);
         let work = async move {
             let request = range.request(class_of(asked.pid, range).await?, owner);
-            fs.publish_before_sharing(fh.0, fs.inode(ino.0), request).await?;
-            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &given_up).await.map(|()| request)
+            fs.publish_before_sharing(fh.0, fs.inode(ino.0), request)
+                .await?;
+            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &given_up)
+                .await
+                .map(|()| request)
         };
-        let give_back = move |request: LockRequest| async move { back.unlock(back.inode(ino.0), request).await };
+        let give_back = move |request: LockRequest| async move {
+            back.unlock(back.inode(ino.0), request).await
+        };
         self.ask_for(asked, work, give_back, move |outcome| match outcome {
             Ok(_) => reply.ok(),
             Err(errno) => {
@@ -138,19 +171,32 @@ mod tests {
         let (tell, told) = std::sync::mpsc::channel();
         let busy = Arc::clone(&is_busy);
         let caller = thread::spawn(move || {
-            tell.send(fs::read_link("/proc/thread-self")).expect("awaited");
+            tell.send(fs::read_link("/proc/thread-self"))
+                .expect("awaited");
             while busy.load(Ordering::Relaxed) {
                 hint::spin_loop();
             }
             file.lock()
         });
         let link = told.recv().expect("it runs").expect("its number");
-        let pid = link.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("a number");
+        let pid = link
+            .file_name()
+            .and_then(|name| name.to_str()?.parse().ok())
+            .expect("a number");
         // Not a range of flock(2), which the caller is about to call.
-        let range = Range { start: 1, end: 2, typ: libc::F_WRLCK, pid };
-        timeout(POLL_INTERVAL * 200, class_of(pid, range)).await.expect_err("nobody can tell yet");
+        let range = Range {
+            start: 1,
+            end: 2,
+            typ: libc::F_WRLCK,
+            pid,
+        };
+        timeout(POLL_INTERVAL * 200, class_of(pid, range))
+            .await
+            .expect_err("nobody can tell yet");
         let answered = Arc::new(AtomicBool::new(true));
-        cancellation::scope(answered, class_of(pid, range)).await.expect_err("nobody waits");
+        cancellation::scope(answered, class_of(pid, range))
+            .await
+            .expect_err("nobody waits");
         is_busy.store(false, Ordering::Relaxed);
         assert_eq!(class_of(pid, range).await.expect("it sleeps"), Class::Whole);
         held.as_file().unlock().expect("unlock");

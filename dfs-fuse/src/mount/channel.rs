@@ -9,8 +9,8 @@ use std::{
 use rustix::{
     io::Errno,
     net::{
-        AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-        SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+        AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+        SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -56,13 +56,24 @@ pub(crate) struct Handover {
 impl Handover {
     pub(crate) fn from_parts(facts: Facts, mut descriptors: Vec<OwnedFd>) -> io::Result<Self> {
         match (descriptors.pop(), descriptors.is_empty()) {
-            (Some(ledger), false) => Ok(Self { facts, devices: descriptors, ledger }),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "a handover without its descriptors")),
+            (Some(ledger), false) => Ok(Self {
+                facts,
+                devices: descriptors,
+                ledger,
+            }),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a handover without its descriptors",
+            )),
         }
     }
 
     pub(crate) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        self.devices.iter().chain([&self.ledger]).map(|descriptor| descriptor.as_fd()).collect()
+        self.devices
+            .iter()
+            .chain([&self.ledger])
+            .map(|descriptor| descriptor.as_fd())
+            .collect()
     }
 }
 
@@ -117,17 +128,34 @@ impl Channel {
         Ok(rustix::net::shutdown(&self.0, rustix::net::Shutdown::Read)?)
     }
 
-    pub(crate) fn send<M: Serialize>(&self, message: &M, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(crate) fn send<M: Serialize>(
+        &self,
+        message: &M,
+        descriptors: &[BorrowedFd<'_>],
+    ) -> io::Result<()> {
         let text = serde_json::to_vec(message)?;
         if text.len() > MESSAGE_MAX || descriptors.len() > DESCRIPTORS_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a message between the processes is too long"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "a message between the processes is too long",
+            ));
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "too many descriptors"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "too many descriptors",
+            ));
         }
-        rustix::io::retry_on_intr(|| sendmsg(&self.0, &[IoSlice::new(&text)], &mut control, SendFlags::NOSIGNAL))?;
+        rustix::io::retry_on_intr(|| {
+            sendmsg(
+                &self.0,
+                &[IoSlice::new(&text)],
+                &mut control,
+                SendFlags::NOSIGNAL,
+            )
+        })?;
         Ok(())
     }
 
@@ -138,7 +166,12 @@ impl Channel {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::CMSG_CLOEXEC;
         let received = loop {
-            match recvmsg(&self.0, &mut [IoSliceMut::new(&mut text)], &mut control, flags) {
+            match recvmsg(
+                &self.0,
+                &mut [IoSliceMut::new(&mut text)],
+                &mut control,
+                flags,
+            ) {
                 // A process that ends without having read everything resets the connection. The kernel tells this once,
                 // and before the last messages of that process.
                 Err(Errno::INTR | Errno::CONNRESET) => {}
@@ -153,13 +186,21 @@ impl Channel {
             _ => None,
         });
         let descriptors = rights.flatten().collect();
-        Ok(Some((serde_json::from_slice(&text[..received.bytes])?, descriptors)))
+        Ok(Some((
+            serde_json::from_slice(&text[..received.bytes])?,
+            descriptors,
+        )))
     }
 }
 
 /// Creates a pair of sockets that preserve message boundaries.
 pub(super) fn packets() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
+    Ok(socketpair(
+        AddressFamily::UNIX,
+        SocketType::SEQPACKET,
+        SocketFlags::CLOEXEC,
+        None,
+    )?)
 }
 
 #[cfg(test)]
@@ -172,8 +213,18 @@ mod tests {
     use super::*;
 
     fn facts() -> Facts {
-        let (init, answer) = (vec![1, 2, 3], vec![255; 80]);
-        Facts { format: FORMAT, init, answer, root: 1, device: 77, lives: 3, is_orderly: false, refusal: None }
+        let init = vec![1, 2, 3];
+        let answer = vec![255; 80];
+        Facts {
+            format: FORMAT,
+            init,
+            answer,
+            root: 1,
+            device: 77,
+            lives: 3,
+            is_orderly: false,
+            refusal: None,
+        }
     }
 
     #[test]
@@ -181,21 +232,37 @@ mod tests {
         let (ours, theirs) = Channel::pair().expect("sockets");
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(b"kept").expect("room");
-        ours.send(&Order::TakeOver(facts()), &[file.as_fd(), file.as_fd()]).expect("sent");
+        ours.send(&Order::TakeOver(facts()), &[file.as_fd(), file.as_fd()])
+            .expect("sent");
         ours.send(&Order::Mount, &[]).expect("sent");
-        let (order, descriptors) = theirs.receive::<Order>().expect("received").expect("a message");
-        let Order::TakeOver(received) = order else { panic!("{order:?}") };
+        let (order, descriptors) = theirs
+            .receive::<Order>()
+            .expect("received")
+            .expect("a message");
+        let Order::TakeOver(received) = order else {
+            panic!("{order:?}")
+        };
         let handover = Handover::from_parts(received, descriptors).expect("whole");
         assert_eq!((handover.facts, handover.devices.len()), (facts(), 1));
-        let (mut copy, mut text) = (File::from(handover.ledger), String::new());
+        let mut copy = File::from(handover.ledger);
+        let mut text = String::new();
         copy.rewind().expect("a file");
         copy.read_to_string(&mut text).expect("a file");
         assert_eq!(text, "kept");
-        let (order, descriptors) = theirs.receive::<Order>().expect("received").expect("a message");
+        let (order, descriptors) = theirs
+            .receive::<Order>()
+            .expect("received")
+            .expect("a message");
         assert!(matches!(order, Order::Mount) && descriptors.is_empty());
         theirs.send(&Word::Ready, &[]).expect("sent");
         ours.hang_up().expect("a socket");
-        assert!(matches!(ours.receive::<Word>().expect("received"), Some((Word::Ready, _))), "what was sent before");
+        assert!(
+            matches!(
+                ours.receive::<Word>().expect("received"),
+                Some((Word::Ready, _))
+            ),
+            "what was sent before"
+        );
         assert!(ours.receive::<Word>().expect("an end").is_none());
         drop(ours);
         assert!(theirs.receive::<Order>().expect("an end").is_none());
@@ -209,7 +276,10 @@ mod tests {
         theirs.send(&Word::Failed("bad".into()), &[]).expect("sent");
         drop(theirs);
         let told = ours.receive::<Word>().expect("received");
-        assert!(matches!(&told, Some((Word::Failed(why), _)) if why == "bad"), "{told:?}");
+        assert!(
+            matches!(&told, Some((Word::Failed(why), _)) if why == "bad"),
+            "{told:?}"
+        );
         assert!(ours.receive::<Word>().expect("an end").is_none());
     }
 

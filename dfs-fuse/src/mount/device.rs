@@ -57,35 +57,60 @@ pub(crate) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
         Ok(device) => match mount(request, &device) {
             Ok(()) => Ok(device.into()),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::attach(request),
-            Err(error) => Err(anyhow!(error).context(format!("cannot mount on {}", request.mountpoint.display()))),
+            Err(error) => {
+                Err(anyhow!(error)
+                    .context(format!("cannot mount on {}", request.mountpoint.display())))
+            }
         },
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => fusermount::attach(request),
-        Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ENODEV) => Err(
-            anyhow!("{DEVICE} is missing; load the module (modprobe fuse), or give the container --device {DEVICE}"),
-        ),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            fusermount::attach(request)
+        }
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound
+                || error.raw_os_error() == Some(libc::ENODEV) =>
+        {
+            Err(anyhow!(
+                "{DEVICE} is missing; load the module (modprobe fuse), or give the container --device {DEVICE}"
+            ))
+        }
         Err(error) => Err(anyhow!(error).context(format!("cannot open {DEVICE}"))),
     }
 }
 
 fn mount(request: &Request, device: &File) -> io::Result<()> {
-    let text = |bytes: &[u8]| CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL));
+    let text =
+        |bytes: &[u8]| CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL));
     // SAFETY: both calls only return a number and never fail.
     let (uid, gid) = unsafe { (libc::getuid(), libc::getgid()) };
     // The root is a directory, whatever the mount point is. Its other mode bits come from the cluster.
-    let mut data = format!("fd={},rootmode=40000,user_id={uid},group_id={gid}", device.as_raw_fd());
+    let mut data = format!(
+        "fd={},rootmode=40000,user_id={uid},group_id={gid}",
+        device.as_raw_fd()
+    );
     if request.allow_other {
         data.push_str(",allow_other");
     }
     if request.default_permissions {
         data.push_str(",default_permissions");
     }
-    let (source, target) = (text(request.source.as_bytes())?, text(request.mountpoint.as_os_str().as_bytes())?);
+    let source = text(request.source.as_bytes())?;
+    let target = text(request.mountpoint.as_os_str().as_bytes())?;
     let data = text(data.as_bytes())?;
     // SAFETY: all pointers are to NUL-terminated strings that live across the call.
     let outcome = unsafe {
-        libc::mount(source.as_ptr(), target.as_ptr(), c"fuse.dfs".as_ptr(), flags(request), data.as_ptr().cast())
+        libc::mount(
+            source.as_ptr(),
+            target.as_ptr(),
+            c"fuse.dfs".as_ptr(),
+            flags(request),
+            data.as_ptr().cast(),
+        )
     };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Changes the flags of an existing mount.
@@ -93,16 +118,28 @@ fn mount(request: &Request, device: &File) -> io::Result<()> {
 /// # Errors
 /// mount(2) fails.
 pub(crate) fn change_flags(request: &Request) -> anyhow::Result<()> {
-    let target = CString::new(request.mountpoint.as_os_str().as_bytes()).context("a path without NUL")?;
+    let target =
+        CString::new(request.mountpoint.as_os_str().as_bytes()).context("a path without NUL")?;
     let flags = flags(request) | libc::MS_REMOUNT;
     // SAFETY: the pointers are null, which means none, or to a NUL-terminated string that lives across the call.
-    let outcome = unsafe { libc::mount(std::ptr::null(), target.as_ptr(), std::ptr::null(), flags, std::ptr::null()) };
+    let outcome = unsafe {
+        libc::mount(
+            std::ptr::null(),
+            target.as_ptr(),
+            std::ptr::null(),
+            flags,
+            std::ptr::null(),
+        )
+    };
     if outcome == 0 {
         return Ok(());
     }
     let error = io::Error::last_os_error();
     let hint = if is_root() { "" } else { " (only root may)" };
-    Err(anyhow!(error).context(format!("cannot change the flags of {}{hint}", request.mountpoint.display())))
+    Err(anyhow!(error).context(format!(
+        "cannot change the flags of {}{hint}",
+        request.mountpoint.display()
+    )))
 }
 
 fn flags(request: &Request) -> libc::c_ulong {
@@ -129,9 +166,15 @@ pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
     // Threads of a dead process that hang in the kernel keep the connection, and the programs would wait for ever. Only
     // root may force it. Even if the mount is busy, the connection has ended then.
     let is_forced = !is_served && unmount(mountpoint, libc::MNT_FORCE).is_ok();
-    let outcome = match if is_forced { Ok(()) } else { unmount(mountpoint, 0) } {
+    let outcome = match if is_forced {
+        Ok(())
+    } else {
+        unmount(mountpoint, 0)
+    } {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            tracing::info!("the mount is in use: it is hidden from new users now, and ends when the others are done");
+            tracing::info!(
+                "the mount is in use: it is hidden from new users now, and ends when the others are done"
+            );
             unmount(mountpoint, libc::MNT_DETACH)
         }
         outcome => outcome,
@@ -141,7 +184,9 @@ pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
         // Somebody else has unmounted it in the meantime.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::detach(mountpoint),
-        Err(error) => Err(error).with_context(|| format!("cannot unmount {}", mountpoint.display())),
+        Err(error) => {
+            Err(error).with_context(|| format!("cannot unmount {}", mountpoint.display()))
+        }
     }
 }
 
@@ -151,7 +196,11 @@ fn unmount(mountpoint: &Path, flags: libc::c_int) -> io::Result<()> {
     };
     // SAFETY: the pointer is to a NUL-terminated string that lives across the call.
     let outcome = unsafe { libc::umount2(path.as_ptr(), flags | libc::UMOUNT_NOFOLLOW) };
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// The options in the format of fusermount3.
@@ -163,7 +212,10 @@ pub(super) fn option_text(request: &Request) -> anyhow::Result<String> {
         bail!("only root can mount with nosymfollow: leave it out");
     }
     // Commas separate options, so a comma in a value must be escaped.
-    let mut options = vec![format!("fsname={}", request.source.replace(',', "\\,")), "subtype=dfs".to_owned()];
+    let mut options = vec![
+        format!("fsname={}", request.source.replace(',', "\\,")),
+        "subtype=dfs".to_owned(),
+    ];
     let flags = request.flags;
     for (wanted, name) in [
         (request.read_only, "ro"),
@@ -191,7 +243,11 @@ mod tests {
             read_only: true,
             allow_other: false,
             default_permissions: true,
-            flags: MountFlags { no_dev: false, no_suid: false, ..MountFlags::default() },
+            flags: MountFlags {
+                no_dev: false,
+                no_suid: false,
+                ..MountFlags::default()
+            },
         }
     }
 
@@ -204,7 +260,11 @@ mod tests {
     #[test]
     fn flags_for_mount() {
         assert_eq!(flags(&request()), libc::MS_RDONLY);
-        let flags = flags(&Request { flags: MountFlags::default(), read_only: false, ..request() });
+        let flags = flags(&Request {
+            flags: MountFlags::default(),
+            read_only: false,
+            ..request()
+        });
         assert_eq!(flags, libc::MS_NODEV | libc::MS_NOSUID);
     }
 }

@@ -76,14 +76,18 @@ impl Served<'_> {
         let fs = self.file_system(root, ledger.clone());
         fs.prepare_df().await;
         let adapter = self.adapter(&fs);
-        let (mut facts, gate) = (self.facts(&fs, &adapter, 0), adapter.gate());
+        let mut facts = self.facts(&fs, &adapter, 0);
+        let gate = adapter.gate();
         let request = request(self.args, self.mountpoint);
         let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
             let first = device::attach(&request)?;
-            let init = sessions::read_init(&first).context("the kernel says nothing about the mount")?;
+            let init =
+                sessions::read_init(&first).context("the kernel says nothing about the mount")?;
             let mut devices = vec![first];
             while devices.len() < REQUEST_THREADS {
-                devices.push(sessions::another(&devices[0]).context("no second descriptor of the device")?);
+                devices.push(
+                    sessions::another(&devices[0]).context("no second descriptor of the device")?,
+                );
             }
             let connected = connect(&adapter, devices, &init)?;
             sessions::answer(&connected.devices[0], &connected.answer)?;
@@ -91,7 +95,11 @@ impl Served<'_> {
         })
         .await
         .context("the mounting thread panicked")??;
-        let Connected { devices, sessions, answer } = connected;
+        let Connected {
+            devices,
+            sessions,
+            answer,
+        } = connected;
         let ended = self.serve(&fs, &devices, sessions)?;
         let outcome = device_of(self.mountpoint);
         if outcome.is_err() {
@@ -112,15 +120,28 @@ impl Served<'_> {
                     is_orderly: false,
                     refusal: None,
                 };
-                let descriptors: Vec<_> =
-                    devices.iter().map(|device| device.as_fd()).chain([ledger.descriptor()]).collect();
-                supervisor.send(&Word::Mounted(mounted), &descriptors).context("the supervisor is gone")?;
+                let descriptors: Vec<_> = devices
+                    .iter()
+                    .map(|device| device.as_fd())
+                    .chain([ledger.descriptor()])
+                    .collect();
+                supervisor
+                    .send(&Word::Mounted(mounted), &descriptors)
+                    .context("the supervisor is gone")?;
             } else {
-                tracing::info!("before Linux 6.9, a mount cannot continue after its process has died");
+                tracing::info!(
+                    "before Linux 6.9, a mount cannot continue after its process has died"
+                );
                 facts.supervisor = None;
             }
         }
-        Ok(Serving { ended, device, gate, fs, _socket: open_socket(self.args, device, &devices[0], facts) })
+        Ok(Serving {
+            ended,
+            device,
+            gate,
+            fs,
+            _socket: open_socket(self.args, device, &devices[0], facts),
+        })
     }
 
     /// Takes over the mount of a previous process, with its handles and locks.
@@ -134,7 +155,11 @@ impl Served<'_> {
         records: Vec<(HandoverRecord, Entry)>,
         locks: &[Owner],
     ) -> anyhow::Result<Serving> {
-        let Handover { facts: mounted, devices, .. } = left;
+        let Handover {
+            facts: mounted,
+            devices,
+            ..
+        } = left;
         ensure!(
             mounted.format == FORMAT,
             "this version of mount.dfs cannot take over from the one that mounted (format {}): unmount, and mount again",
@@ -156,14 +181,20 @@ impl Served<'_> {
             ledger.take_over();
         }
         fs.set_device(libc::major(mounted.device), libc::minor(mounted.device));
-        fs.inherit(records, mounted.lives * HANDLES_PER_PROCESS, mounted.is_orderly);
+        fs.inherit(
+            records,
+            mounted.lives * HANDLES_PER_PROCESS,
+            mounted.is_orderly,
+        );
         self.dfs.finish_giving_up();
         for (name_lock, request) in left_name_locks(locks) {
             // Programs are waiting, and the cluster may be unreachable.
             self.dfs.give_up_lock_later(name_lock, request).await;
         }
         if let Some(supervisor) = self.supervisor {
-            supervisor.send(&Word::Serving, &[]).context("the supervisor is gone")?;
+            supervisor
+                .send(&Word::Serving, &[])
+                .context("the supervisor is gone")?;
         }
         let ended = self.serve(&fs, &connected.devices, connected.sessions)?;
         let inherited = Arc::clone(&fs);
@@ -171,9 +202,16 @@ impl Served<'_> {
             .await
             .context("the thread that tells the kernel panicked")?;
         tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.lives + 1, "took the mount over");
-        let (device, gate) = (mounted.device, adapter.gate());
+        let device = mounted.device;
+        let gate = adapter.gate();
         let socket = open_socket(self.args, device, &connected.devices[0], facts);
-        Ok(Serving { ended, device, gate, fs, _socket: socket })
+        Ok(Serving {
+            ended,
+            device,
+            gate,
+            fs,
+            _socket: socket,
+        })
     }
 
     fn file_system(&self, root: InodeId, ledger: Option<Arc<Ledger>>) -> Arc<Fs<Dfs>> {
@@ -188,7 +226,12 @@ impl Served<'_> {
 
     fn adapter(&self, fs: &Arc<Fs<Dfs>>) -> Adapter {
         let runtime = tokio::runtime::Handle::current();
-        let mut adapter = Adapter::new(Arc::clone(fs), self.dfs.clone(), runtime, Arc::clone(&self.counters));
+        let mut adapter = Adapter::new(
+            Arc::clone(fs),
+            self.dfs.clone(),
+            runtime,
+            Arc::clone(&self.counters),
+        );
         adapter.set_local_locks(self.args.local_locks);
         adapter
     }
@@ -216,9 +259,17 @@ impl Served<'_> {
         devices: &[OwnedFd],
         sessions: Vec<fuser::Session<Adapter>>,
     ) -> anyhow::Result<Ended> {
-        let for_notes = devices[0].try_clone().context("cannot keep a second descriptor of the device")?;
-        let (root, mountpoint) = (fs.inode(InodeId::ROOT.0), self.mountpoint.to_owned());
-        fs.coherence().connect(Box::new(Kernel::new(root, sessions[0].notifier(), for_notes, mountpoint)));
+        let for_notes = devices[0]
+            .try_clone()
+            .context("cannot keep a second descriptor of the device")?;
+        let root = fs.inode(InodeId::ROOT.0);
+        let mountpoint = self.mountpoint.to_owned();
+        fs.coherence().connect(Box::new(Kernel::new(
+            root,
+            sessions[0].notifier(),
+            for_notes,
+            mountpoint,
+        )));
         let (tell, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("fuse".into())
@@ -238,19 +289,31 @@ fn connect(adapter: &Adapter, devices: Vec<OwnedFd>, init: &[u8]) -> anyhow::Res
     let mut sessions = Vec::new();
     let mut answer = Vec::new();
     for device in &devices {
-        let device = device.try_clone().context("cannot keep a second descriptor of the device")?;
+        let device = device
+            .try_clone()
+            .context("cannot keep a second descriptor of the device")?;
         let (session, said) = sessions::begin(adapter.clone(), device, init)?;
         sessions.push(session);
         answer = said;
     }
-    Ok(Connected { devices, sessions, answer })
+    Ok(Connected {
+        devices,
+        sessions,
+        answer,
+    })
 }
 
 /// Runs all sessions until the mount ends; returns the first error, if any.
 fn run_all(sessions: Vec<fuser::Session<Adapter>>) -> std::io::Result<()> {
     std::thread::scope(|scope| {
-        let all: Vec<_> = sessions.into_iter().map(|session| scope.spawn(|| session.run())).collect();
-        let ended = all.into_iter().map(|one| one.join().unwrap_or_else(|_| Err(std::io::Error::other("it panicked"))));
+        let all: Vec<_> = sessions
+            .into_iter()
+            .map(|session| scope.spawn(|| session.run()))
+            .collect();
+        let ended = all.into_iter().map(|one| {
+            one.join()
+                .unwrap_or_else(|_| Err(std::io::Error::other("it panicked")))
+        });
         ended.collect::<Vec<_>>().into_iter().collect()
     })
 }

@@ -49,7 +49,11 @@ pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
 
 /// Whether the kernel can send requests again that a dead process has read. Otherwise no process can take over.
 pub(super) fn can_resend(init: &[u8]) -> bool {
-    let word = |at: usize| init.get(at..at + 4).map_or(0, |word| u32::from_ne_bytes(word.try_into().expect("4 bytes")));
+    let word = |at: usize| {
+        init.get(at..at + 4).map_or(0, |word| {
+            u32::from_ne_bytes(word.try_into().expect("4 bytes"))
+        })
+    };
     word(INIT_OFFSET + 12) & INIT_EXT != 0 && word(INIT_OFFSET + 16) & HAS_RESEND != 0
 }
 
@@ -62,7 +66,9 @@ pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
 /// Opens another descriptor of a mount, with its own queue of requests in progress. If the device cannot be opened,
 /// duplicates the existing descriptor.
 pub(super) fn another(device: &OwnedFd) -> io::Result<OwnedFd> {
-    let Ok(another) = super::device::open() else { return device.try_clone() };
+    let Ok(another) = super::device::open() else {
+        return device.try_clone();
+    };
     let mut number = u32::try_from(device.as_raw_fd()).expect("descriptors are not negative");
     // SAFETY: the pointer is to a local that lives across the call.
     match unsafe { libc::ioctl(another.as_raw_fd(), DEV_IOC_CLONE, &raw mut number) } {
@@ -72,16 +78,24 @@ pub(super) fn another(device: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Starts a session on `device` with the FUSE_INIT request `init`. Also returns the answer of fuser.
-pub(super) fn begin(adapter: Adapter, device: OwnedFd, init: &[u8]) -> anyhow::Result<(Session<Adapter>, Vec<u8>)> {
+pub(super) fn begin(
+    adapter: Adapter,
+    device: OwnedFd,
+    init: &[u8],
+) -> anyhow::Result<(Session<Adapter>, Vec<u8>)> {
     let (kernel, ours) = packets().context("cannot make sockets")?;
     let mut kernel = File::from(kernel);
-    kernel.write_all(init).context("cannot tell the session what the kernel said")?;
+    kernel
+        .write_all(init)
+        .context("cannot tell the session what the kernel said")?;
     let number: RawFd = ours.as_raw_fd();
     // The kernel checks who may use the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
     let session = session.context("the kernel refused the FUSE handshake")?;
     let mut answer = vec![0; READ_MIN];
-    let length = kernel.read(&mut answer).context("the session has not answered the kernel")?;
+    let length = kernel
+        .read(&mut answer)
+        .context("the session has not answered the kernel")?;
     answer.truncate(length);
     // SAFETY: `number` is the session's own descriptor, and the session keeps it. Only the file behind the number is
     // replaced, and nobody reads from it yet.
@@ -94,7 +108,9 @@ pub(super) fn begin(adapter: Adapter, device: OwnedFd, init: &[u8]) -> anyhow::R
 /// Sends the answer to FUSE_INIT to the kernel.
 pub(super) fn answer(device: &OwnedFd, answer: &[u8]) -> anyhow::Result<()> {
     let mut device = File::from(device.try_clone().context("cannot write to the device")?);
-    device.write_all(answer).context("the kernel refused the FUSE handshake")
+    device
+        .write_all(answer)
+        .context("the kernel refused the FUSE handshake")
 }
 
 /// Checks that this process has agreed on the same features with the kernel as the first one.
@@ -110,7 +126,11 @@ pub(super) fn check_answer(first: &[u8], ours: &[u8]) -> anyhow::Result<()> {
 
 /// Whether the mount still exists in the kernel.
 pub(crate) fn is_connected(device: &OwnedFd) -> bool {
-    let mut poll = libc::pollfd { fd: device.as_raw_fd(), events: 0, revents: 0 };
+    let mut poll = libc::pollfd {
+        fd: device.as_raw_fd(),
+        events: 0,
+        revents: 0,
+    };
     // SAFETY: the pointer is to one such structure that lives across the call.
     let outcome = unsafe { libc::poll(&raw mut poll, 1, 0) };
     outcome != 1 || poll.revents & (libc::POLLERR | libc::POLLHUP) == 0
@@ -134,6 +154,9 @@ mod tests {
     #[test]
     fn another_way_of_speaking_is_refused() {
         assert!(check_answer(&[1, 2], &[1, 2]).is_ok());
-        assert!(check_answer(&[1, 2], &[1, 3]).is_err_and(|error| error.to_string().contains("mount again")));
+        assert!(
+            check_answer(&[1, 2], &[1, 3])
+                .is_err_and(|error| error.to_string().contains("mount again"))
+        );
     }
 }

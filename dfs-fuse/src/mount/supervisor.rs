@@ -88,7 +88,9 @@ struct Proven {
 impl Proven {
     /// Path of the program, for a process that is about to be started.
     fn program(&self) -> PathBuf {
-        self.program.as_ref().map_or_else(|| PathBuf::from(daemon::OWN_PROGRAM), inherited)
+        self.program
+            .as_ref()
+            .map_or_else(|| PathBuf::from(daemon::OWN_PROGRAM), inherited)
     }
 }
 
@@ -99,7 +101,10 @@ fn inherited(file: &impl AsRawFd) -> PathBuf {
 
 /// Opens the program that the process `pid` runs. This needs no permission to read it.
 fn program_of(pid: u32) -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{pid}/exe"))
+    OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_PATH)
+        .open(format!("/proc/{pid}/exe"))
 }
 
 /// Copies the configuration file to memory. Without a copy, the next process reads the file again.
@@ -110,7 +115,9 @@ fn copy(config: &Path) -> Option<OwnedFd> {
         io::copy(&mut file, &mut copy)?;
         Ok(copy.into())
     });
-    copied.inspect_err(|error| tracing::warn!(%error, "cannot keep a copy of the configuration file")).ok()
+    copied
+        .inspect_err(|error| tracing::warn!(%error, "cannot keep a copy of the configuration file"))
+        .ok()
 }
 
 struct Supervisor {
@@ -136,14 +143,20 @@ struct Supervisor {
 pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> anyhow::Result<()> {
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"dfs-supervisor".as_ptr()) };
-    let arguments = daemon::arguments(args).context("cannot tell the serving process its arguments")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let arguments =
+        daemon::arguments(args).context("cannot tell the serving process its arguments")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let runtime = runtime.context("cannot start the runtime")?;
     let mut supervisor = Supervisor {
         mountpoint: mountpoint.to_owned(),
         arguments,
         // The supervisor itself has just read this file with this program.
-        proven: Proven { program: None, config: args.config.as_deref().and_then(copy) },
+        proven: Proven {
+            program: None,
+            config: args.config.as_deref().and_then(copy),
+        },
         config: args.config.clone(),
         next: None,
         refusal: None,
@@ -154,27 +167,34 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
     };
     let outcome = runtime.block_on(supervisor.supervise());
     if let (Err(error), Some(report)) = (&outcome, supervisor.report.take()) {
-        report.failed(&format!("{error:#}")).context("cannot leave the terminal")?;
+        report
+            .failed(&format!("{error:#}"))
+            .context("cannot leave the terminal")?;
     }
     runtime.shutdown_background();
     outcome
 }
 
 fn words(status: Option<ExitStatus>) -> String {
-    status.map_or_else(|| "killed while the kernel held it".to_owned(), |status| status.to_string())
+    status.map_or_else(
+        || "killed while the kernel held it".to_owned(),
+        |status| status.to_string(),
+    )
 }
 
 /// Whether a child process has ended, except for threads that hang in the kernel.
 fn has_ended(pid: u32) -> bool {
     // A child exists until it is waited for. State `Z` means that its main thread has ended.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('Z'))
+    stat.rsplit_once(") ")
+        .is_some_and(|(_, state)| state.starts_with('Z'))
 }
 
 impl Supervisor {
     async fn supervise(&mut self) -> anyhow::Result<()> {
         let mut stop = Stop::new()?;
-        let (mut tries, mut hasty) = (0, 0);
+        let mut tries = 0;
+        let mut hasty = 0;
         loop {
             let begun = Instant::now();
             let end = self.serve_once(&mut stop).await?;
@@ -188,7 +208,10 @@ impl Supervisor {
                         words(end.status)
                     ),
                     false => {
-                        bail!("the process that was to mount ended ({}); run with -f to see its log", words(end.status))
+                        bail!(
+                            "the process that was to mount ended ({}); run with -f to see its log",
+                            words(end.status)
+                        )
                     }
                 }
             };
@@ -199,7 +222,11 @@ impl Supervisor {
                 return self.unmount().await;
             }
             tries = if end.was_ready { 0 } else { tries + 1 };
-            hasty = if begun.elapsed() < STEADY_AFTER { hasty + 1 } else { 0 };
+            hasty = if begun.elapsed() < STEADY_AFTER {
+                hasty + 1
+            } else {
+                0
+            };
             if !end.was_ready
                 && let Some(program) = self.next.take()
             {
@@ -207,16 +234,23 @@ impl Supervisor {
             }
             if tries >= TRIES_MAX {
                 let last = self.refusal.take().unwrap_or_else(|| words(end.status));
-                bail!("{TRIES_MAX} processes in a row could not serve the mount; the last one: {last}");
+                bail!(
+                    "{TRIES_MAX} processes in a row could not serve the mount; the last one: {last}"
+                );
             }
-            if !self.handover.as_ref().is_some_and(|handover| handover.facts.is_orderly) {
+            if !self
+                .handover
+                .as_ref()
+                .is_some_and(|handover| handover.facts.is_orderly)
+            {
                 tracing::error!(
                     status = words(end.status),
                     "the process that served the mount died: starting another one"
                 );
             }
             if hasty > HASTY_MAX {
-                let pause = RESTART_PAUSE.saturating_mul(2_u32.saturating_pow(hasty - HASTY_MAX - 1));
+                let pause =
+                    RESTART_PAUSE.saturating_mul(2_u32.saturating_pow(hasty - HASTY_MAX - 1));
                 tokio::select! {
                     () = sleep(pause.min(RESTART_PAUSE_MAX)) => {}
                     _ = stop.recv() => return self.unmount().await,
@@ -227,7 +261,9 @@ impl Supervisor {
 
     /// Ends the mount while no process serves it.
     async fn unmount(&mut self) -> anyhow::Result<()> {
-        let Some(handover) = self.handover.take() else { return Ok(()) };
+        let Some(handover) = self.handover.take() else {
+            return Ok(());
+        };
         let device = handover.facts.device;
         // Without its descriptors the kernel ends all requests. Otherwise unmounting could wait for an answer.
         drop(handover);
@@ -237,9 +273,15 @@ impl Supervisor {
     /// Returns from `program` to the proven one, and lets that report the reason.
     fn go_back(&mut self, program: &Path, status: Option<ExitStatus>) {
         let program = program.display().to_string();
-        let why = self.refusal.take().unwrap_or_else(|| format!("it ended ({}) without a message", words(status)));
+        let why = self
+            .refusal
+            .take()
+            .unwrap_or_else(|| format!("it ended ({}) without a message", words(status)));
         let why: String = why.chars().take(REFUSAL_MAX).collect();
-        tracing::error!(program, "the new program cannot serve the mount; continuing with the old one: {why}");
+        tracing::error!(
+            program,
+            "the new program cannot serve the mount; continuing with the old one: {why}"
+        );
         if let Some(handover) = &mut self.handover {
             handover.facts.refusal = Some(format!("{program} cannot take over: {why}"));
         }
@@ -252,7 +294,10 @@ impl Supervisor {
         }
         match program_of(pid) {
             Ok(program) => {
-                self.proven = Proven { program: Some(program), config: self.config.as_deref().and_then(copy) };
+                self.proven = Proven {
+                    program: Some(program),
+                    config: self.config.as_deref().and_then(copy),
+                };
             }
             Err(error) => {
                 tracing::warn!(%error, "after a crash, the program before this one would serve the mount again");
@@ -266,7 +311,10 @@ impl Supervisor {
         let (program, config) = match &self.next {
             // Reads the file itself, so that its errors name the file.
             Some(program) => (program.clone(), self.config.as_deref()),
-            None => (self.proven.program(), copied.as_deref().or(self.config.as_deref())),
+            None => (
+                self.proven.program(),
+                copied.as_deref().or(self.config.as_deref()),
+            ),
         };
         let mut command = daemon::server(&program, config, &self.mountpoint, &self.arguments);
         if self.handover.is_some() {
@@ -277,10 +325,16 @@ impl Supervisor {
             // Uses the log of the supervisor.
             command.stdout(Stdio::inherit()).stderr(Stdio::inherit());
         }
-        let child = command.stdin(theirs.into_descriptor()).spawn().context("cannot start the serving process")?;
+        let child = command
+            .stdin(theirs.into_descriptor())
+            .spawn()
+            .context("cannot start the serving process")?;
         match &self.handover {
             None => ours.send(&Order::Mount, &[]),
-            Some(handover) => ours.send(&Order::TakeOver(handover.facts.clone()), &handover.descriptors()),
+            Some(handover) => ours.send(
+                &Order::TakeOver(handover.facts.clone()),
+                &handover.descriptors(),
+            ),
         }
         .context("cannot tell the serving process what to do")?;
         Ok((child, ours))
@@ -293,7 +347,11 @@ impl Supervisor {
             Err(error) if self.handover.is_some() => {
                 tracing::error!("no process to serve the mount: {error:#}");
                 self.refusal = Some(format!("{error:#}"));
-                return Ok(End { status: None, is_over: false, was_ready: false });
+                return Ok(End {
+                    status: None,
+                    is_over: false,
+                    was_ready: false,
+                });
             }
             Err(error) => return Err(error),
         };
@@ -312,7 +370,12 @@ impl Supervisor {
                 }
             }
         });
-        let (mut end, mut is_stuck) = (End { status: None, is_over: false, was_ready: false }, false);
+        let mut end = End {
+            status: None,
+            is_over: false,
+            was_ready: false,
+        };
+        let mut is_stuck = false;
         loop {
             let word = tokio::select! {
                 word = words.recv() => word,
@@ -325,22 +388,35 @@ impl Supervisor {
                     continue;
                 }
             };
-            let Some((word, descriptors)) = word else { break };
+            let Some((word, descriptors)) = word else {
+                break;
+            };
             self.hear(word, descriptors, pid, &mut end)?;
         }
         let ended = spawn_blocking(move || child.wait());
         if !is_stuck {
-            end.status = Some(ended.await?.context("cannot wait for the serving process")?);
+            end.status = Some(
+                ended
+                    .await?
+                    .context("cannot wait for the serving process")?,
+            );
         }
         // Otherwise some of its threads still hang in the kernel. The task waits for them in the background.
         Ok(end)
     }
 
     /// Takes note of a report of the serving process `pid`.
-    fn hear(&mut self, word: Word, descriptors: Vec<OwnedFd>, pid: u32, end: &mut End) -> anyhow::Result<()> {
+    fn hear(
+        &mut self,
+        word: Word,
+        descriptors: Vec<OwnedFd>,
+        pid: u32,
+        end: &mut End,
+    ) -> anyhow::Result<()> {
         match word {
             Word::Mounted(facts) => {
-                self.handover = Some(Handover::from_parts(facts, descriptors).context("the serving process")?);
+                self.handover =
+                    Some(Handover::from_parts(facts, descriptors).context("the serving process")?);
             }
             // From now on the process may carry out requests, and die before it has answered them.
             Word::Serving => {
@@ -400,17 +476,36 @@ mod tests {
             {script}"#
         );
         let null = || OwnedFd::from(File::open("/dev/null").expect("it is there"));
-        let (init, answer) = (Vec::new(), Vec::new());
-        let facts =
-            Facts { format: FORMAT, init, answer, root: 1, device: 0, lives: 1, is_orderly: false, refusal: None };
+        let init = Vec::new();
+        let answer = Vec::new();
+        let facts = Facts {
+            format: FORMAT,
+            init,
+            answer,
+            root: 1,
+            device: 0,
+            lives: 1,
+            is_orderly: false,
+            refusal: None,
+        };
         Supervisor {
             mountpoint: dir.to_owned(),
-            arguments: vec!["-c".into(), format!("cd {}; {script}", dir.display()).into()],
+            arguments: vec![
+                "-c".into(),
+                format!("cd {}; {script}", dir.display()).into(),
+            ],
             config: None,
-            proven: Proven { program: Some(File::open("/bin/sh").expect("a shell")), config: None },
+            proven: Proven {
+                program: Some(File::open("/bin/sh").expect("a shell")),
+                config: None,
+            },
             next: None,
             refusal: None,
-            handover: Some(Handover { facts, devices: vec![null()], ledger: null() }),
+            handover: Some(Handover {
+                facts,
+                devices: vec![null()],
+                ledger: null(),
+            }),
             report: None,
             in_foreground: false,
             is_told_to_stop: false,
@@ -420,8 +515,18 @@ mod tests {
     /// The mount that each process was to take over.
     fn orders(dir: &Path) -> Vec<Facts> {
         let text = fs::read_to_string(dir.join("orders")).expect("there was a process");
-        let orders = text.lines().map(|line| serde_json::from_str(line).expect("an order"));
-        orders.map(|order| if let Order::TakeOver(facts) = order { facts } else { panic!("{order:?}") }).collect()
+        let orders = text
+            .lines()
+            .map(|line| serde_json::from_str(line).expect("an order"));
+        orders
+            .map(|order| {
+                if let Order::TakeOver(facts) = order {
+                    facts
+                } else {
+                    panic!("{order:?}")
+                }
+            })
+            .collect()
     }
 
     #[tokio::test]
@@ -434,20 +539,39 @@ mod tests {
             3) say '"Ready"'; say "{\"Next\":\"$PWD/next\"}" ;;
             4) say '"Ended"' ;;
             esac"#;
-        supervisor(dir.path(), script).supervise().await.expect("unmounted");
-        let refusals: Vec<_> = orders(dir.path()).into_iter().map(|facts| facts.refusal).collect();
+        supervisor(dir.path(), script)
+            .supervise()
+            .await
+            .expect("unmounted");
+        let refusals: Vec<_> = orders(dir.path())
+            .into_iter()
+            .map(|facts| facts.refusal)
+            .collect();
         assert_eq!(refusals[..3], [None, None, None]);
-        assert!(refusals[3].as_ref().is_some_and(|why| why.contains("next cannot take over")), "{refusals:?}");
+        assert!(
+            refusals[3]
+                .as_ref()
+                .is_some_and(|why| why.contains("next cannot take over")),
+            "{refusals:?}"
+        );
     }
 
     #[test]
     fn a_program_that_has_served_can_be_started_after_it_was_removed() {
         let dir = tempfile::tempdir().expect("tmp");
         let next = dir.path().join("next");
-        let copied = Command::new("cp").arg("/bin/sh").arg(&next).status().expect("cp");
+        let copied = Command::new("cp")
+            .arg("/bin/sh")
+            .arg(&next)
+            .status()
+            .expect("cp");
         assert!(copied.success());
         // Runs until its standard input is closed.
-        let mut serving = Command::new(&next).args(["-c", "read line"]).stdin(Stdio::piped()).spawn().expect("a shell");
+        let mut serving = Command::new(&next)
+            .args(["-c", "read line"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .expect("a shell");
         let mut supervisor = supervisor(dir.path(), "");
         supervisor.next = Some(next.clone());
         supervisor.rely_on(serving.id());
@@ -455,7 +579,10 @@ mod tests {
         serving.wait().expect("ended");
         fs::remove_file(&next).expect("it was there");
         let mut again = Command::new(supervisor.proven.program());
-        let said = again.args(["-c", "readlink /proc/$$/exe; :"]).output().expect("it can still be started");
+        let said = again
+            .args(["-c", "readlink /proc/$$/exe; :"])
+            .output()
+            .expect("it can still be started");
         let program = String::from_utf8(said.stdout).expect("text");
         assert_eq!(program.trim_end(), format!("{} (deleted)", next.display()));
     }
@@ -470,8 +597,14 @@ mod tests {
             3) say '"Serving"' ;;
             4) say '"Ended"' ;;
             esac"#;
-        supervisor(dir.path(), script).supervise().await.expect("unmounted");
-        let may_repeat: Vec<_> = orders(dir.path()).into_iter().map(|facts| facts.is_orderly).collect();
+        supervisor(dir.path(), script)
+            .supervise()
+            .await
+            .expect("unmounted");
+        let may_repeat: Vec<_> = orders(dir.path())
+            .into_iter()
+            .map(|facts| facts.is_orderly)
+            .collect();
         assert_eq!(may_repeat, [false, true, true, false]);
     }
 

@@ -52,7 +52,10 @@ impl Arriving {
             let chunk = state.chunk(**id).filter(|chunk| chunk.is_published());
             chunk.is_some_and(|chunk| (new.copies.max(1)..wanted).contains(&chunk.live()))
         };
-        let recent = self.0.iter().take_while(|(_, new)| now.saturating_duration_since(new.at) < patience);
+        let recent = self
+            .0
+            .iter()
+            .take_while(|(_, new)| now.saturating_duration_since(new.at) < patience);
         recent.filter(is_arriving).count() as u64
     }
 }
@@ -68,9 +71,19 @@ impl Handle {
                 let wanted = state.settings().replication as usize;
                 let short = chunks.iter().filter(|chunk| chunk.replicas.len() < wanted);
                 // The others have lacked copies for longer.
-                let new = short.filter(|chunk| !state.chunk(chunk.chunk).is_some_and(Chunk::is_acknowledged));
-                for CommittedChunk { chunk, replicas, .. } in new {
-                    soft.arriving.0.put(*chunk, New { at: now, copies: replicas.len() as u32 });
+                let new = short
+                    .filter(|chunk| !state.chunk(chunk.chunk).is_some_and(Chunk::is_acknowledged));
+                for CommittedChunk {
+                    chunk, replicas, ..
+                } in new
+                {
+                    soft.arriving.0.put(
+                        *chunk,
+                        New {
+                            at: now,
+                            copies: replicas.len() as u32,
+                        },
+                    );
                 }
             });
         })

@@ -38,14 +38,23 @@ impl Checks {
         if self.open.len() >= CHECKS_MAX || self.open.contains_key(&(node, chunk)) {
             return false;
         }
-        self.open.insert((node, chunk), Report { since: now, reason: reason.to_owned() });
+        self.open.insert(
+            (node, chunk),
+            Report {
+                since: now,
+                reason: reason.to_owned(),
+            },
+        );
         true
     }
 
     /// The copies that `node` should check now.
     pub fn asks(&self, node: NodeId) -> impl Iterator<Item = ChunkId> + '_ {
         let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
-        self.open.range(of_node).map(|((_, chunk), _)| *chunk).take(CHECKS_PER_ANSWER_MAX)
+        self.open
+            .range(of_node)
+            .map(|((_, chunk), _)| *chunk)
+            .take(CHECKS_PER_ANSWER_MAX)
     }
 
     /// Ends the report, because `node` has checked its copy. Returns what the reader had reported.
@@ -62,7 +71,8 @@ impl Checks {
 
     /// Forgets reports that their node has not answered for too long.
     pub fn expire(&mut self, now: Instant) {
-        self.open.retain(|_, report| now.saturating_duration_since(report.since) < CHECK_TIMEOUT);
+        self.open
+            .retain(|_, report| now.saturating_duration_since(report.since) < CHECK_TIMEOUT);
     }
 }
 
@@ -72,22 +82,38 @@ mod tests {
 
     #[test]
     fn a_report_is_asked_about_until_it_is_settled_or_too_old() {
-        let (mut checks, now) = (Checks::default(), Instant::now());
-        let (node, chunk) = (NodeId(1), ChunkId([1; 32]));
-        assert!(checks.report(node, chunk, "first", now) && !checks.report(node, chunk, "second", now));
+        let mut checks = Checks::default();
+        let now = Instant::now();
+        let node = NodeId(1);
+        let chunk = ChunkId([1; 32]);
+        assert!(
+            checks.report(node, chunk, "first", now) && !checks.report(node, chunk, "second", now)
+        );
         assert!(checks.report(NodeId(2), chunk, "other", now));
-        assert_eq!((checks.asks(node).collect::<Vec<_>>(), checks.waiting(node)), (vec![chunk], 1));
+        assert_eq!(
+            (checks.asks(node).collect::<Vec<_>>(), checks.waiting(node)),
+            (vec![chunk], 1)
+        );
         assert_eq!(checks.settle(node, chunk).as_deref(), Some("first"));
-        assert_eq!((checks.settle(node, chunk), checks.asks(node).count()), (None, 0));
+        assert_eq!(
+            (checks.settle(node, chunk), checks.asks(node).count()),
+            (None, 0)
+        );
         checks.expire(now + CHECK_TIMEOUT);
         assert_eq!(checks.waiting(NodeId(2)), 0);
     }
 
     #[test]
     fn memory_and_answers_are_bounded() {
-        let (mut checks, now) = (Checks::default(), Instant::now());
+        let mut checks = Checks::default();
+        let now = Instant::now();
         let id = |n: u32| ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]));
-        let taken = (0..2 * CHECKS_MAX as u32).filter(|n| checks.report(NodeId(1), id(*n), "", now)).count();
-        assert_eq!((taken, checks.asks(NodeId(1)).count()), (CHECKS_MAX, CHECKS_PER_ANSWER_MAX));
+        let taken = (0..2 * CHECKS_MAX as u32)
+            .filter(|n| checks.report(NodeId(1), id(*n), "", now))
+            .count();
+        assert_eq!(
+            (taken, checks.asks(NodeId(1)).count()),
+            (CHECKS_MAX, CHECKS_PER_ANSWER_MAX)
+        );
     }
 }

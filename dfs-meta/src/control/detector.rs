@@ -96,7 +96,11 @@ impl Detector {
     /// The detector of a leader that has been leading since `leader_since` and has heard nothing yet.
     #[must_use]
     pub fn new(timing: Timing, leader_since: Instant) -> Self {
-        Self { timing, leader_since, nodes: BTreeMap::new() }
+        Self {
+            timing,
+            leader_since,
+            nodes: BTreeMap::new(),
+        }
     }
 
     /// This process did not listen before `now`: silence counts from here, and no node counts as heard yet.
@@ -125,8 +129,11 @@ impl Detector {
         let count = missed.keys().filter(beats).count();
         let is_cut_off = count > 1 && self.nodes.keys().filter(beats).nth(2 * count - 1).is_none();
         let watch = self.nodes.entry(node).or_default();
-        (watch.missed, watch.is_cut_off) = (missed, is_cut_off);
-        peers.iter().for_each(|peer| self.accuse(*peer, Accuser::Node(node), now));
+        watch.missed = missed;
+        watch.is_cut_off = is_cut_off;
+        peers
+            .iter()
+            .for_each(|peer| self.accuse(*peer, Accuser::Node(node), now));
     }
 
     /// `accuser` could not reach `node`. A node cannot accuse itself.
@@ -159,11 +166,19 @@ impl Detector {
     pub fn returned(&mut self, node: NodeId, now: Instant) -> Option<u32> {
         let suspect = self.timing.suspect;
         let watch = self.nodes.entry(node).or_default();
-        let rested = watch.returned.is_some_and(|at| now.saturating_duration_since(at) > FLAP_RESET_TIME);
-        watch.returns = if rested { 1 } else { watch.returns.saturating_add(1) };
+        let rested = watch
+            .returned
+            .is_some_and(|at| now.saturating_duration_since(at) > FLAP_RESET_TIME);
+        watch.returns = if rested {
+            1
+        } else {
+            watch.returns.saturating_add(1)
+        };
         watch.returned = Some(now);
         let flaps = watch.returns.checked_sub(FLAPS_FORGIVEN + 1)?;
-        let hold = (suspect * HOLD_FACTOR_FIRST).saturating_mul(1 << flaps.min(16)).min(HOLD_MAX);
+        let hold = (suspect * HOLD_FACTOR_FIRST)
+            .saturating_mul(1 << flaps.min(16))
+            .min(HOLD_MAX);
         watch.held_until = Some(now + hold);
         Some(watch.returns)
     }
@@ -171,26 +186,36 @@ impl Detector {
     /// Whether `node` has returned so often lately that new chunks should go elsewhere if there is a choice.
     #[must_use]
     pub fn is_held_down(&self, node: NodeId, now: Instant) -> bool {
-        self.nodes.get(&node).and_then(|watch| watch.held_until).is_some_and(|until| now < until)
+        self.nodes
+            .get(&node)
+            .and_then(|watch| watch.held_until)
+            .is_some_and(|until| now < until)
     }
 
     /// How long `node` has been silent, as far as this leader can know.
     #[must_use]
     pub fn silence(&self, node: NodeId, now: Instant) -> Duration {
         let heard = self.nodes.get(&node).and_then(|watch| watch.heard);
-        now.saturating_duration_since(heard.map_or(self.leader_since, |heard| heard.max(self.leader_since)))
+        now.saturating_duration_since(
+            heard.map_or(self.leader_since, |heard| heard.max(self.leader_since)),
+        )
     }
 
     /// Whether this leader has heard from `node` at all.
     #[must_use]
     pub fn was_heard(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|watch| watch.heard.is_some())
+        self.nodes
+            .get(&node)
+            .is_some_and(|watch| watch.heard.is_some())
     }
 
     /// Whether the heartbeats of `node` arrive. It may be suspect all the same, if others cannot reach it.
     #[must_use]
     pub fn is_beating(&self, node: NodeId, now: Instant) -> bool {
-        let runs = self.nodes.get(&node).is_some_and(|watch| watch.heard.is_some() && !watch.left);
+        let runs = self
+            .nodes
+            .get(&node)
+            .is_some_and(|watch| watch.heard.is_some() && !watch.left);
         runs && !self.has_missed_a_beat(node, now)
     }
 
@@ -204,7 +229,13 @@ impl Detector {
     /// The health that `node` should have, given the agreed one; `None` if it stays the same. An `excused` node may be
     /// silent: it becomes suspect, but not dead.
     #[must_use]
-    pub fn judge(&self, node: NodeId, agreed: Health, excused: bool, now: Instant) -> Option<Health> {
+    pub fn judge(
+        &self,
+        node: NodeId,
+        agreed: Health,
+        excused: bool,
+        now: Instant,
+    ) -> Option<Health> {
         let silence = self.silence(node, now);
         let is_expected = || {
             let expected = self.nodes.get(&node).and_then(|watch| watch.expected);
@@ -217,7 +248,11 @@ impl Detector {
             || (agreed == Health::Suspect && self.is_unreachable(node, now))
         {
             // A silent dead node stays dead. A new leader, which starts counting from zero, must not revive it.
-            if agreed == Health::Dead { Health::Dead } else { Health::Suspect }
+            if agreed == Health::Dead {
+                Health::Dead
+            } else {
+                Health::Suspect
+            }
         } else if self.was_heard(node) {
             Health::Alive
         } else {
@@ -234,7 +269,10 @@ impl Detector {
     /// Whether a flapping node was accused recently and after its last return. Only for a short time, because it may be
     /// the only node left.
     fn is_unreachable(&self, node: NodeId, now: Instant) -> bool {
-        let accused = self.nodes.get(&node).is_some_and(|watch| watch.accused > watch.returned);
+        let accused = self
+            .nodes
+            .get(&node)
+            .is_some_and(|watch| watch.accused > watch.returned);
         accused && self.recently_accused(node, now) && self.is_held_down(node, now)
     }
 
@@ -247,7 +285,9 @@ impl Detector {
     }
 
     fn is_accused(&self, node: NodeId, now: Instant) -> bool {
-        let Some(watch) = self.nodes.get(&node) else { return false };
+        let Some(watch) = self.nodes.get(&node) else {
+            return false;
+        };
         let counts = |accuser: &&Accuser| match accuser {
             Accuser::Node(by) => !self.is_cut_off(*by),
             Accuser::Successor => true,
@@ -266,8 +306,11 @@ mod tests {
     use super::*;
 
     const N: NodeId = NodeId(1);
-    const TIMING: Timing =
-        Timing { heartbeat: Duration::from_secs(3), suspect: Duration::from_secs(10), dead: Duration::from_secs(30) };
+    const TIMING: Timing = Timing {
+        heartbeat: Duration::from_secs(3),
+        suspect: Duration::from_secs(10),
+        dead: Duration::from_secs(30),
+    };
 
     fn secs(n: u64) -> Duration {
         Duration::from_secs(n)
@@ -280,11 +323,21 @@ mod tests {
         detector.heard(N, t0);
         for at in [29, 58] {
             detector.expect(N, t0 + secs(at));
-            assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(at + 30)), None);
+            assert_eq!(
+                detector.judge(N, Health::Suspect, false, t0 + secs(at + 30)),
+                None
+            );
         }
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(89)), Some(Health::Dead));
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(89)),
+            Some(Health::Dead)
+        );
         detector.expect(N, t0 + secs(90));
-        assert_eq!(detector.judge(N, Health::Dead, false, t0 + secs(91)), None, "the word alone brings nobody back");
+        assert_eq!(
+            detector.judge(N, Health::Dead, false, t0 + secs(91)),
+            None,
+            "the word alone brings nobody back"
+        );
     }
 
     #[test]
@@ -293,11 +346,23 @@ mod tests {
         let mut detector = Detector::new(TIMING, t0);
         detector.heard(N, t0 + secs(1));
         assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(11)), None);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(12)), Some(Health::Suspect));
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(31)), None);
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(32)), Some(Health::Dead));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(12)),
+            Some(Health::Suspect)
+        );
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(31)),
+            None
+        );
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(32)),
+            Some(Health::Dead)
+        );
         detector.heard(N, t0 + secs(40));
-        assert_eq!(detector.judge(N, Health::Dead, false, t0 + secs(40)), Some(Health::Alive));
+        assert_eq!(
+            detector.judge(N, Health::Dead, false, t0 + secs(40)),
+            Some(Health::Alive)
+        );
     }
 
     #[test]
@@ -306,52 +371,109 @@ mod tests {
         let mut detector = Detector::new(TIMING, t0);
         detector.heard(N, t0);
         detector.accuse(N, Accuser::Node(NodeId(2)), t0 + secs(1));
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), None, "one accuser, no beat missed");
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect), "and a beat missed");
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            None,
+            "one accuser, no beat missed"
+        );
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(5)),
+            Some(Health::Suspect),
+            "and a beat missed"
+        );
         detector.accuse(N, Accuser::Client, t0 + secs(1));
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), None, "it may only repeat that");
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            None,
+            "it may only repeat that"
+        );
         detector.accuse(N, Accuser::Node(NodeId(3)), t0 + secs(1));
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), Some(Health::Suspect));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            Some(Health::Suspect)
+        );
         for i in 0..100 {
             detector.accuse(N, Accuser::Node(NodeId(100 + i)), t0 + secs(2));
         }
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(2)), None);
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(2)),
+            None
+        );
         detector.heard(N, t0 + secs(3));
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(3)), Some(Health::Alive));
-        assert!(detector.recently_accused(N, t0 + secs(4)) && !detector.recently_accused(N, t0 + secs(13)));
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(3)),
+            Some(Health::Alive)
+        );
+        assert!(
+            detector.recently_accused(N, t0 + secs(4))
+                && !detector.recently_accused(N, t0 + secs(13))
+        );
     }
 
     #[test]
     fn nodes_that_are_cut_off_together_make_nobody_else_suspect() {
         let long_ago = Instant::now();
-        let (mut detector, t0) = (Detector::new(TIMING, long_ago), long_ago + secs(60));
+        let mut detector = Detector::new(TIMING, long_ago);
+        let t0 = long_ago + secs(60);
         // Dead nodes are not among the many that the two can reach.
-        [NodeId(6), NodeId(7)].into_iter().for_each(|dead| detector.heard(dead, long_ago));
-        let (lost, others) = ([NodeId(2), NodeId(3)], [N, NodeId(4), NodeId(5)]);
-        lost.iter().chain(&others).for_each(|node| detector.heard(*node, t0));
-        lost.iter().for_each(|node| detector.missed(*node, &others, t0));
-        others.iter().for_each(|node| detector.missed(*node, &lost, t0));
-        assert!(!detector.recently_accused(N, t0), "placements do not avoid it either");
+        [NodeId(6), NodeId(7)]
+            .into_iter()
+            .for_each(|dead| detector.heard(dead, long_ago));
+        let lost = [NodeId(2), NodeId(3)];
+        let others = [N, NodeId(4), NodeId(5)];
+        lost.iter()
+            .chain(&others)
+            .for_each(|node| detector.heard(*node, t0));
+        lost.iter()
+            .for_each(|node| detector.missed(*node, &others, t0));
+        others
+            .iter()
+            .for_each(|node| detector.missed(*node, &lost, t0));
+        assert!(
+            !detector.recently_accused(N, t0),
+            "placements do not avoid it either"
+        );
         let judge = |node: &NodeId| detector.judge(*node, Health::Alive, false, t0 + secs(1));
         assert_eq!(others.each_ref().map(judge), [None; 3]);
         assert_eq!(lost.each_ref().map(judge), [Some(Health::Suspect); 2]);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect), "a beat was missed");
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(5)),
+            Some(Health::Suspect),
+            "a beat was missed"
+        );
 
         let later = t0 + secs(20);
-        lost.iter().chain(&others).for_each(|node| detector.heard(*node, later));
-        lost.iter().for_each(|node| detector.missed(*node, &[N], later));
-        assert_eq!(detector.judge(N, Health::Alive, false, later), Some(Health::Suspect), "they are believed again");
+        lost.iter()
+            .chain(&others)
+            .for_each(|node| detector.heard(*node, later));
+        lost.iter()
+            .for_each(|node| detector.missed(*node, &[N], later));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, later),
+            Some(Health::Suspect),
+            "they are believed again"
+        );
     }
 
     #[test]
     fn a_node_that_cannot_reach_silent_ones_is_still_believed() {
         let long_ago = Instant::now();
-        let (mut detector, t0) = (Detector::new(TIMING, long_ago), long_ago + secs(60));
-        let (witnesses, silent) = ([NodeId(2), NodeId(3)], NodeId(4));
+        let mut detector = Detector::new(TIMING, long_ago);
+        let t0 = long_ago + secs(60);
+        let witnesses = [NodeId(2), NodeId(3)];
+        let silent = NodeId(4);
         detector.heard(silent, long_ago);
-        witnesses.iter().chain([&N]).for_each(|node| detector.heard(*node, t0));
-        witnesses.iter().for_each(|node| detector.missed(*node, &[silent, N], t0));
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), Some(Health::Suspect));
+        witnesses
+            .iter()
+            .chain([&N])
+            .for_each(|node| detector.heard(*node, t0));
+        witnesses
+            .iter()
+            .for_each(|node| detector.missed(*node, &[silent, N], t0));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            Some(Health::Suspect)
+        );
     }
 
     #[test]
@@ -363,7 +485,11 @@ mod tests {
             detector.accuse(N, Accuser::Client, t0 + secs(1));
         }
         assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), None);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect), "a beat was missed");
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(5)),
+            Some(Health::Suspect),
+            "a beat was missed"
+        );
     }
 
     #[test]
@@ -372,9 +498,19 @@ mod tests {
         let mut detector = Detector::new(TIMING, t0);
         detector.heard(N, t0);
         detector.listen_anew(t0 + secs(100));
-        assert_eq!(detector.judge(N, Health::Dead, false, t0 + secs(100)), None, "that revives nobody");
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(110)), None);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(111)), Some(Health::Suspect));
+        assert_eq!(
+            detector.judge(N, Health::Dead, false, t0 + secs(100)),
+            None,
+            "that revives nobody"
+        );
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(110)),
+            None
+        );
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(111)),
+            Some(Health::Suspect)
+        );
     }
 
     #[test]
@@ -383,9 +519,15 @@ mod tests {
         let mut detector = Detector::new(TIMING, t0);
         detector.heard(N, t0);
         detector.left(N);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0), Some(Health::Suspect));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0),
+            Some(Health::Suspect)
+        );
         detector.heard(N, t0 + secs(1));
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(1)), Some(Health::Alive));
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(1)),
+            Some(Health::Alive)
+        );
     }
 
     #[test]
@@ -393,7 +535,11 @@ mod tests {
         let t0 = Instant::now();
         let detector = Detector::new(TIMING, t0);
         assert_eq!(detector.judge(N, Health::Dead, false, t0 + secs(1)), None);
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(1)), None, "unheard: as it was");
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(1)),
+            None,
+            "unheard: as it was"
+        );
     }
 
     #[test]
@@ -401,12 +547,28 @@ mod tests {
         let t0 = Instant::now();
         let mut detector = Detector::new(TIMING, t0);
         detector.heard(N, t0);
-        assert_eq!(detector.judge(N, Health::Alive, true, t0 + secs(11)), Some(Health::Suspect));
-        assert_eq!(detector.judge(N, Health::Suspect, true, t0 + secs(500)), None);
-        assert_eq!(detector.judge(N, Health::Dead, true, t0 + secs(500)), None, "an excuse revives nobody");
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(500)), Some(Health::Dead));
+        assert_eq!(
+            detector.judge(N, Health::Alive, true, t0 + secs(11)),
+            Some(Health::Suspect)
+        );
+        assert_eq!(
+            detector.judge(N, Health::Suspect, true, t0 + secs(500)),
+            None
+        );
+        assert_eq!(
+            detector.judge(N, Health::Dead, true, t0 + secs(500)),
+            None,
+            "an excuse revives nobody"
+        );
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(500)),
+            Some(Health::Dead)
+        );
         detector.heard(N, t0 + secs(501));
-        assert_eq!(detector.judge(N, Health::Suspect, true, t0 + secs(501)), Some(Health::Alive));
+        assert_eq!(
+            detector.judge(N, Health::Suspect, true, t0 + secs(501)),
+            Some(Health::Alive)
+        );
     }
 
     #[test]
@@ -414,7 +576,9 @@ mod tests {
         let mut now = Instant::now();
         let mut detector = Detector::new(TIMING, now);
         let held = |detector: &Detector, now: Instant| {
-            (0..2000).take_while(|s| detector.is_held_down(N, now + secs(*s))).count() as u64
+            (0..2000)
+                .take_while(|s| detector.is_held_down(N, now + secs(*s)))
+                .count() as u64
         };
         detector.returned(N, now);
         assert_eq!(held(&detector, now), 0, "a restart is no offence");
@@ -434,7 +598,8 @@ mod tests {
     fn a_node_that_reports_and_cannot_be_reached_does_not_come_and_go_with_each_heartbeat() {
         let mut now = Instant::now();
         let mut detector = Detector::new(TIMING, now);
-        let (mut health, mut changes) = (Health::Alive, 0);
+        let mut health = Health::Alive;
+        let mut changes = 0;
         for _ in 0..1200 {
             // While the node counts as alive, others try to reach it every second and fail; a heartbeat arrives every
             // third second.
@@ -444,15 +609,20 @@ mod tests {
                 detector.accuse(N, Accuser::Node(NodeId(3)), now);
             }
             if let Some(next) = detector.judge(N, health, false, now) {
-                (health, changes) = (next, changes + 1);
+                health = next;
+                changes = changes + 1;
             }
             detector.heard(N, now);
             if let Some(next) = detector.judge(N, health, false, now) {
-                (health, changes) = (next, changes + 1);
+                health = next;
+                changes = changes + 1;
                 detector.returned(N, now);
             }
         }
-        assert!((100..=250).contains(&changes), "{changes} changes in 20 minutes");
+        assert!(
+            (100..=250).contains(&changes),
+            "{changes} changes in 20 minutes"
+        );
     }
 
     #[test]
@@ -464,9 +634,15 @@ mod tests {
             detector.accuse(N, Accuser::Successor, t0 + secs(1));
         }
         assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(4)), None);
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(5)), Some(Health::Suspect));
+        assert_eq!(
+            detector.judge(N, Health::Alive, false, t0 + secs(5)),
+            Some(Health::Suspect)
+        );
         detector.heard(N, t0 + secs(5));
-        assert_eq!(detector.judge(N, Health::Suspect, false, t0 + secs(5)), Some(Health::Alive));
+        assert_eq!(
+            detector.judge(N, Health::Suspect, false, t0 + secs(5)),
+            Some(Health::Alive)
+        );
     }
 
     #[derive(Debug, Clone)]

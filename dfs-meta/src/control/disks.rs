@@ -70,16 +70,32 @@ pub struct ScrubNode {
 impl Disks {
     /// The first order gets a number after `last`.
     pub(super) fn new(last: u64) -> Self {
-        Self { nodes: HashMap::new(), last_order: last }
+        Self {
+            nodes: HashMap::new(),
+            last_order: last,
+        }
     }
 
     /// Takes the state of the disks from a heartbeat. Returns whether one of them has failed that had not failed in the
     /// last report to this leader.
-    pub(super) fn heard(&mut self, node: NodeId, reports: Vec<DiskReport>, order_taken: u64) -> bool {
+    pub(super) fn heard(
+        &mut self,
+        node: NodeId,
+        reports: Vec<DiskReport>,
+        order_taken: u64,
+    ) -> bool {
         let known = self.nodes.entry(node).or_default();
-        let had_failed = |disk: &DiskReport| known.reports.iter().any(|old| old.id == disk.id && old.failure.is_some());
-        let is_news = reports.iter().any(|disk| disk.failure.is_some() && !had_failed(disk));
-        (known.reports, known.order_taken) = (reports, order_taken);
+        let had_failed = |disk: &DiskReport| {
+            known
+                .reports
+                .iter()
+                .any(|old| old.id == disk.id && old.failure.is_some())
+        };
+        let is_news = reports
+            .iter()
+            .any(|disk| disk.failure.is_some() && !had_failed(disk));
+        known.reports = reports;
+        known.order_taken = order_taken;
         self.last_order = self.last_order.max(order_taken);
         if known.order.is_some_and(|order| order.number == order_taken) {
             known.order = None;
@@ -129,7 +145,10 @@ impl Disks {
     }
 
     pub(super) fn reports(&self, node: NodeId) -> Vec<DiskReport> {
-        self.nodes.get(&node).map(|known| known.reports.clone()).unwrap_or_default()
+        self.nodes
+            .get(&node)
+            .map(|known| known.reports.clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
@@ -145,13 +164,21 @@ impl Handle {
         quarantined: Vec<Quarantined>,
         notices: Vec<DiskNotice>,
     ) -> Result<(), RpcError> {
-        for DiskNotice { path: disk, what, .. } in self.lead(|soft, _| soft.disks.news(node, notices))? {
+        for DiskNotice {
+            path: disk, what, ..
+        } in self.lead(|soft, _| soft.disks.news(node, notices))?
+        {
             match what {
                 DiskEvent::Failed { reason, copies } => {
                     let lost_ns = self.inner.raft.now_ns();
                     self.lead(|soft, now| soft.lost_disk(node, lost_ns, now))?;
                     tracing::warn!(%node, disk, reason, copies, "a disk of a storage node failed");
-                    self.record_event(Fact::DiskFailed { node, disk, reason, copies });
+                    self.record_event(Fact::DiskFailed {
+                        node,
+                        disk,
+                        reason,
+                        copies,
+                    });
                 }
                 DiskEvent::Returned => {
                     self.lead(|soft, now| {
@@ -162,10 +189,21 @@ impl Handle {
                     self.record_event(Fact::DiskReturned { node, disk });
                 }
                 DiskEvent::Pass(pass) => {
-                    let took_s =
-                        u64::try_from(pass.ended_ns.saturating_sub(pass.started_ns) / 1_000_000_000).unwrap_or(0);
-                    let (chunks, bytes, bad) = (pass.chunks, pass.bytes, pass.bad);
-                    self.record_event(Fact::ScrubPass { node, disk, chunks, bytes, bad, took_s });
+                    let took_s = u64::try_from(
+                        pass.ended_ns.saturating_sub(pass.started_ns) / 1_000_000_000,
+                    )
+                    .unwrap_or(0);
+                    let chunks = pass.chunks;
+                    let bytes = pass.bytes;
+                    let bad = pass.bad;
+                    self.record_event(Fact::ScrubPass {
+                        node,
+                        disk,
+                        chunks,
+                        bytes,
+                        bad,
+                        took_s,
+                    });
                 }
             }
         }
@@ -175,15 +213,26 @@ impl Handle {
 
     /// Removes copies that their node found bad from the record, even the last copy of a chunk, because nobody can read
     /// it in quarantine.
-    async fn take_quarantined(&self, node: NodeId, copies: Vec<Quarantined>) -> Result<(), RpcError> {
+    async fn take_quarantined(
+        &self,
+        node: NodeId,
+        copies: Vec<Quarantined>,
+    ) -> Result<(), RpcError> {
         if copies.is_empty() {
             return Ok(());
         }
         let chunks: Vec<ChunkId> = copies.iter().map(|copy| copy.chunk).collect();
         let (known, last): (HashSet<ChunkId>, HashSet<ChunkId>) = self.inner.raft.peek(|state| {
-            let known = chunks.iter().filter(|id| state.chunk(**id).is_some_and(|c| c.replicas.contains(&node)));
+            let known = chunks.iter().filter(|id| {
+                state
+                    .chunk(**id)
+                    .is_some_and(|c| c.replicas.contains(&node))
+            });
             let is_last = |id: &&ChunkId| state.chunk(**id).is_some_and(|c| c.live() <= 1);
-            (known.clone().copied().collect(), known.filter(is_last).copied().collect())
+            (
+                known.clone().copied().collect(),
+                known.filter(is_last).copied().collect(),
+            )
         });
         self.lead(|soft, now| {
             self.note_lost(soft, node, &chunks);
@@ -197,12 +246,24 @@ impl Handle {
             soft.planner.lost(&chunks, now);
             soft.trimmer.forget_all(&chunks);
         })?;
-        let recorded: Vec<ChunkId> = chunks.into_iter().filter(|chunk| known.contains(chunk)).collect();
+        let recorded: Vec<ChunkId> = chunks
+            .into_iter()
+            .filter(|chunk| known.contains(chunk))
+            .collect();
         for chunks in recorded.chunks(COMMAND_CHUNKS_MAX) {
-            self.apply(Command::ReplicasLost { node, chunks: chunks.to_vec() }).await?;
+            self.apply(Command::ReplicasLost {
+                node,
+                chunks: chunks.to_vec(),
+            })
+            .await?;
             crash::point(Point::BadCopyDropped);
         }
-        for Quarantined { chunk, disk, reason } in copies {
+        for Quarantined {
+            chunk,
+            disk,
+            reason,
+        } in copies
+        {
             if known.contains(&chunk) {
                 let last = last.contains(&chunk);
                 if last {
@@ -210,7 +271,12 @@ impl Handle {
                 } else {
                     tracing::warn!(%chunk, %node, reason, "a copy of a chunk is bad and was set aside");
                 }
-                self.record_event(Fact::CopyCorrupt { chunk, node, reason, last });
+                self.record_event(Fact::CopyCorrupt {
+                    chunk,
+                    node,
+                    reason,
+                    last,
+                });
             }
             self.record_event(Fact::CopyQuarantined { chunk, node, disk });
         }
@@ -226,7 +292,12 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn disks(&self, nodes: &[Node]) -> Result<Vec<Vec<DiskReport>>, RpcError> {
-        self.lead(|soft, _| nodes.iter().map(|node| soft.disks.reports(node.id)).collect())
+        self.lead(|soft, _| {
+            nodes
+                .iter()
+                .map(|node| soft.disks.reports(node.id))
+                .collect()
+        })
     }
 
     /// The state of the scrubs of `nodes`.
@@ -237,7 +308,11 @@ impl Handle {
         self.lead(|soft, _| {
             let of_node = |node: &Node| ScrubNode {
                 disks: soft.disks.reports(node.id),
-                order_taken: soft.disks.nodes.get(&node.id).map_or(0, |known| known.order_taken),
+                order_taken: soft
+                    .disks
+                    .nodes
+                    .get(&node.id)
+                    .map_or(0, |known| known.order_taken),
                 order_pending: soft.disks.order(node.id).map_or(0, |order| order.number),
                 checks: soft.checks.waiting(node.id),
             };
@@ -250,14 +325,34 @@ impl Handle {
     ///
     /// # Errors
     /// `NotFound` for a node that is not registered, or an error of [`crate::raft::Handle::read`].
-    pub async fn order_scrub(&self, verb: ScrubVerb, nodes: &[NodeId]) -> Result<(u64, Vec<NodeId>), RpcError> {
-        let known: Vec<NodeId> = self.inner.raft.read(|state| state.nodes().map(|node| node.id).collect()).await?;
+    pub async fn order_scrub(
+        &self,
+        verb: ScrubVerb,
+        nodes: &[NodeId],
+    ) -> Result<(u64, Vec<NodeId>), RpcError> {
+        let known: Vec<NodeId> = self
+            .inner
+            .raft
+            .read(|state| state.nodes().map(|node| node.id).collect())
+            .await?;
         if let Some(unknown) = nodes.iter().find(|node| !known.contains(node)) {
-            return Err(RpcError::new(ErrorCode::NotFound, format!("node {unknown} is not registered")));
+            return Err(RpcError::new(
+                ErrorCode::NotFound,
+                format!("node {unknown} is not registered"),
+            ));
         }
-        let told = if nodes.is_empty() { known } else { nodes.to_vec() };
+        let told = if nodes.is_empty() {
+            known
+        } else {
+            nodes.to_vec()
+        };
         let number = self.lead(|soft, _| soft.disks.give(verb, &told))?;
-        tracing::info!(?verb, number, nodes = told.len(), "nodes are told about their scrubs");
+        tracing::info!(
+            ?verb,
+            number,
+            nodes = told.len(),
+            "nodes are told about their scrubs"
+        );
         Ok((number, told))
     }
 }
@@ -270,23 +365,50 @@ mod tests {
 
     #[test]
     fn a_notice_that_comes_twice_is_news_once_and_a_change_back_is_news() {
-        let (mut disks, node) = (Disks::default(), NodeId(1));
-        let notice = |what| DiskNotice { id: Uuid([1; 16]), path: "/d".into(), what };
-        let failed = || notice(DiskEvent::Failed { reason: "EIO".into(), copies: 1 });
-        let pass = || notice(DiskEvent::Pass(ScrubPass { ended_ns: 5, ..ScrubPass::default() }));
+        let mut disks = Disks::default();
+        let node = NodeId(1);
+        let notice = |what| DiskNotice {
+            id: Uuid([1; 16]),
+            path: "/d".into(),
+            what,
+        };
+        let failed = || {
+            notice(DiskEvent::Failed {
+                reason: "EIO".into(),
+                copies: 1,
+            })
+        };
+        let pass = || {
+            notice(DiskEvent::Pass(ScrubPass {
+                ended_ns: 5,
+                ..ScrubPass::default()
+            }))
+        };
         assert_eq!(disks.news(node, vec![failed(), pass()]).len(), 2);
         assert_eq!(disks.news(node, vec![failed(), pass()]).len(), 0);
         assert_eq!(disks.news(node, vec![notice(DiskEvent::Returned)]).len(), 1);
-        assert_eq!(disks.news(node, vec![failed(), pass()]).len(), 1, "it failed again");
+        assert_eq!(
+            disks.news(node, vec![failed(), pass()]).len(),
+            1,
+            "it failed again"
+        );
         assert_eq!(disks.news(node, vec![notice(DiskEvent::Returned)]).len(), 1);
         let both = vec![failed(), notice(DiskEvent::Returned)];
-        assert_eq!(disks.news(node, both).len(), 2, "it failed and returned while metadata was away");
+        assert_eq!(
+            disks.news(node, both).len(),
+            2,
+            "it failed and returned while metadata was away"
+        );
     }
 
     #[test]
     fn an_order_is_repeated_until_it_was_taken() {
-        let (mut disks, node) = (Disks::new(6), NodeId(1));
-        let order = ScrubOrder { number: 7, verb: ScrubVerb::Pause };
+        let mut disks = Disks::new(6);
+        let node = NodeId(1);
+        let order = ScrubOrder {
+            number: 7,
+            verb: ScrubVerb::Pause,
+        };
         assert_eq!(disks.give(order.verb, &[node]), order.number);
         disks.heard(node, vec![], 6);
         assert_eq!(disks.order(node), Some(order));

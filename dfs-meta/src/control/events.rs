@@ -75,7 +75,11 @@ impl Gatherer {
         if self.waiting.len() < WAITING_MAX {
             let until = self.held.get(fact.kind()).filter(|_| is_repeated(&fact));
             let first = until.map_or(now, |until| now.max(*until));
-            self.waiting.push(Waiting { fact, first, last: now });
+            self.waiting.push(Waiting {
+                fact,
+                first,
+                last: now,
+            });
         } else {
             self.dropped += 1;
         }
@@ -84,17 +88,26 @@ impl Gatherer {
     /// When the next entry should be proposed.
     fn due(&self) -> Option<Instant> {
         let first = self.waiting.iter().map(Waiting::due).min()?;
-        Some(self.last_entry.map_or(first, |last| first.max(last + ENTRY_GAP)))
+        Some(
+            self.last_entry
+                .map_or(first, |last| first.max(last + ENTRY_GAP)),
+        )
     }
 
     /// The facts of the next entry: all that are waiting, so that their order is kept, except those of a kind that was
     /// reported a moment ago.
     fn take(&mut self, now: Instant) -> Vec<Fact> {
         self.last_entry = Some(now);
-        let (held, due): (Vec<_>, Vec<_>) = self.waiting.drain(..).partition(|waiting| waiting.first > now);
+        let (held, due): (Vec<_>, Vec<_>) = self
+            .waiting
+            .drain(..)
+            .partition(|waiting| waiting.first > now);
         self.waiting = held;
         let mut facts: Vec<Fact> = due.into_iter().map(|waiting| waiting.fact).collect();
-        let repeated = facts.iter().filter(|fact| is_repeated(fact)).map(|fact| (fact.kind(), now + REPEAT_GAP));
+        let repeated = facts
+            .iter()
+            .filter(|fact| is_repeated(fact))
+            .map(|fact| (fact.kind(), now + REPEAT_GAP));
         self.held.extend(repeated);
         let dropped = std::mem::take(&mut self.dropped);
         facts.extend((dropped > 0).then_some(Fact::EventsDropped { events: dropped }));
@@ -134,7 +147,9 @@ impl Handle {
     /// here.
     pub fn record_event(&self, fact: Fact) {
         if self.inner.leadership.borrow().is_leader {
-            self.inner.recorder.with(|gatherer| gatherer.push(fact, Instant::now()));
+            self.inner
+                .recorder
+                .with(|gatherer| gatherer.push(fact, Instant::now()));
             self.inner.recorder.pushed.notify_one();
         }
     }
@@ -155,7 +170,10 @@ impl Handle {
     /// # Errors
     /// The errors of [`crate::raft::Handle::propose`].
     pub async fn enter_events(&self) -> Result<(), RpcError> {
-        let facts = self.inner.recorder.with(|gatherer| gatherer.take(Instant::now()));
+        let facts = self
+            .inner
+            .recorder
+            .with(|gatherer| gatherer.take(Instant::now()));
         if !facts.is_empty() {
             self.apply(Command::RecordEvents { facts }).await?;
         }
@@ -177,7 +195,10 @@ impl Handle {
                 () = self.inner.recorder.pushed.notified() => continue,
                 () = alarm => {}
             }
-            let facts = self.inner.recorder.with(|gatherer| gatherer.take(Instant::now()));
+            let facts = self
+                .inner
+                .recorder
+                .with(|gatherer| gatherer.take(Instant::now()));
             if let Err(error) = self.apply(Command::RecordEvents { facts }).await {
                 tracing::info!(%error, "events were not recorded");
             }
@@ -193,11 +214,22 @@ mod tests {
 
     fn bad(n: u16) -> Fact {
         let chunk = ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 2]));
-        Fact::CopyCorrupt { chunk, node: NodeId(1), reason: "test".into(), last: false }
+        Fact::CopyCorrupt {
+            chunk,
+            node: NodeId(1),
+            reason: "test".into(),
+            last: false,
+        }
     }
 
     fn progress(live: u32, at_ns: i64) -> Fact {
-        Fact::RepairProgress { live, chunks: 1, bytes: 4, from_ns: at_ns, to_ns: at_ns }
+        Fact::RepairProgress {
+            live,
+            chunks: 1,
+            bytes: 4,
+            from_ns: at_ns,
+            to_ns: at_ns,
+        }
     }
 
     #[test]
@@ -214,7 +246,12 @@ mod tests {
         assert_eq!(gatherer.due(), Some(t0 + ENTRY_GAP));
         let facts = gatherer.take(t0 + ENTRY_GAP);
         assert_eq!(facts.len(), WAITING_MAX + 1);
-        assert_eq!(facts.last(), Some(&Fact::EventsDropped { events: 600 - WAITING_MAX as u64 }));
+        assert_eq!(
+            facts.last(),
+            Some(&Fact::EventsDropped {
+                events: 600 - WAITING_MAX as u64
+            })
+        );
         assert_eq!(gatherer.due(), None);
     }
 
@@ -238,10 +275,18 @@ mod tests {
         assert_eq!(gatherer.due(), Some(t0 + REPEAT_GAP));
         let t50 = t0 + Duration::from_secs(50);
         gatherer.push(bad(1), t50);
-        assert_eq!((gatherer.due(), gatherer.take(t50)), (Some(t50), vec![bad(1)]), "others do not wait");
+        assert_eq!(
+            (gatherer.due(), gatherer.take(t50)),
+            (Some(t50), vec![bad(1)]),
+            "others do not wait"
+        );
         assert_eq!(gatherer.take(t0 + REPEAT_GAP), [failed(1, 49)]);
         gatherer.push(failed(1, 1), t0 + REPEAT_GAP * 3);
-        assert_eq!(gatherer.due(), Some(t0 + REPEAT_GAP * 3), "it was quiet for a minute");
+        assert_eq!(
+            gatherer.due(),
+            Some(t0 + REPEAT_GAP * 3),
+            "it was quiet for a minute"
+        );
     }
 
     #[test]
@@ -251,16 +296,34 @@ mod tests {
         gatherer.push(progress(1, 0), t0);
         assert_eq!(gatherer.due(), Some(t0 + PROGRESS_IDLE));
         for second in 1..100 {
-            gatherer.push(progress(1, second), t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"));
-            gatherer.push(progress(2, second), t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"));
+            gatherer.push(
+                progress(1, second),
+                t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"),
+            );
+            gatherer.push(
+                progress(2, second),
+                t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"),
+            );
         }
         assert_eq!(gatherer.due(), Some(t0 + PROGRESS_SPAN));
         let facts = gatherer.take(t0 + PROGRESS_SPAN);
         assert_eq!(
             facts,
             [
-                Fact::RepairProgress { live: 1, chunks: 100, bytes: 400, from_ns: 0, to_ns: 99 },
-                Fact::RepairProgress { live: 2, chunks: 99, bytes: 396, from_ns: 1, to_ns: 99 },
+                Fact::RepairProgress {
+                    live: 1,
+                    chunks: 100,
+                    bytes: 400,
+                    from_ns: 0,
+                    to_ns: 99
+                },
+                Fact::RepairProgress {
+                    live: 2,
+                    chunks: 99,
+                    bytes: 396,
+                    from_ns: 1,
+                    to_ns: 99
+                },
             ]
         );
     }

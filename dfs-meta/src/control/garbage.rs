@@ -91,7 +91,10 @@ pub struct Time {
 
 impl From<i64> for Time {
     fn from(now_ns: i64) -> Self {
-        Self { now_ns, ahead_ns: 0 }
+        Self {
+            now_ns,
+            ahead_ns: 0,
+        }
     }
 }
 
@@ -102,11 +105,19 @@ impl Time {
         let true_ns = self.now_ns.saturating_sub(self.ahead_ns);
         // A timestamp from right before the jump may be slightly ahead of the true time, which is only an estimate.
         let is_right = self.ahead_ns == 0 || since_ns <= true_ns.saturating_add(CLOCK_ERROR_MIN_NS);
-        if is_right { true_ns.saturating_sub(since_ns) } else { self.now_ns.saturating_sub(since_ns) }
+        if is_right {
+            true_ns.saturating_sub(since_ns)
+        } else {
+            self.now_ns.saturating_sub(since_ns)
+        }
     }
 
     /// The `entries` that are at least `age_ns` old. Expects them oldest first, and keeps the order.
-    fn older<T>(self, entries: impl Iterator<Item = (i64, T)>, age_ns: i64) -> impl Iterator<Item = (i64, T)> {
+    fn older<T>(
+        self,
+        entries: impl Iterator<Item = (i64, T)>,
+        age_ns: i64,
+    ) -> impl Iterator<Item = (i64, T)> {
         // After a clock error, old entries may follow younger ones. But no entry later than `latest_ns` is old enough
         // by either clock.
         let latest_ns = self.now_ns.saturating_sub(age_ns);
@@ -144,7 +155,11 @@ pub fn expired(
     time: impl Into<Time>,
     limit: usize,
 ) -> Vec<FileId> {
-    time.into().older(trash, retention_ns).map(|(_, file)| file).take(limit).collect()
+    time.into()
+        .older(trash, retention_ns)
+        .map(|(_, file)| file)
+        .take(limit)
+        .collect()
 }
 
 /// Smallest lead of cluster time that means a wrong clock. Heartbeats take time, and clocks always differ a little.
@@ -155,8 +170,15 @@ const CLOCK_ERROR_MIN_NS: i64 = 10_000_000_000;
 #[must_use]
 pub fn ahead(mut each_ns: Vec<i64>) -> i64 {
     each_ns.sort_unstable();
-    let median_ns = each_ns.get(each_ns.len().saturating_sub(1) / 2).copied().unwrap_or(0);
-    if median_ns > CLOCK_ERROR_MIN_NS { median_ns } else { 0 }
+    let median_ns = each_ns
+        .get(each_ns.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+    if median_ns > CLOCK_ERROR_MIN_NS {
+        median_ns
+    } else {
+        0
+    }
 }
 
 /// Bytes of copies that must be freed so that new chunks find room on enough nodes. Each of the `replication` emptiest
@@ -168,7 +190,12 @@ pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserv
     let mut lacks: Vec<u64> = candidates
         .iter()
         // A node without a working disk has no capacity, and giving up trash does not change that.
-        .filter(|c| matches!(c.state, NodeState::Alive | NodeState::Suspect | NodeState::Maintenance) && !c.leaving)
+        .filter(|c| {
+            matches!(
+                c.state,
+                NodeState::Alive | NodeState::Suspect | NodeState::Maintenance
+            ) && !c.leaving
+        })
         .filter(|c| c.capacity_bytes > 0)
         .map(|c| {
             let wanted = reserve.saturating_add(c.capacity_bytes / 1000 * spare);
@@ -240,13 +267,25 @@ impl UnknownChunks {
             return;
         }
         if self.chunks.len() >= self.max {
-            let is_told_apart = self.dropped.len() < DROPPED_MAX || self.dropped.contains_key(&(file, node));
-            *self.dropped.entry((if is_told_apart { file } else { OTHER_FILES }, node)).or_default() += 1;
+            let is_told_apart =
+                self.dropped.len() < DROPPED_MAX || self.dropped.contains_key(&(file, node));
+            *self
+                .dropped
+                .entry((if is_told_apart { file } else { OTHER_FILES }, node))
+                .or_default() += 1;
             return;
         }
         let next = now + RECHECK_PAUSE_FIRST;
-        self.chunks
-            .insert((node, chunk), Unknown { file, first_seen: now, left: now, next, pause: RECHECK_PAUSE_FIRST });
+        self.chunks.insert(
+            (node, chunk),
+            Unknown {
+                file,
+                first_seen: now,
+                left: now,
+                next,
+                pause: RECHECK_PAUSE_FIRST,
+            },
+        );
         self.due.insert((next, node, chunk));
     }
 
@@ -262,16 +301,31 @@ impl UnknownChunks {
             let published = self.published.peek(&unknown.file);
             published.is_none_or(|at| unknown.first_seen > *at + REPORT_DELAY_MAX)
         };
-        let on_it = self.chunks.iter().filter(move |((of, _), _)| *of == node).map(|(_, unknown)| unknown);
-        let did_not_fit = self.dropped.keys().filter(move |(_, of)| *of == node).map(|(file, _)| *file);
-        on_it.filter(move |unknown| is_listed_later(unknown)).map(|unknown| unknown.file).chain(did_not_fit)
+        let on_it = self
+            .chunks
+            .iter()
+            .filter(move |((of, _), _)| *of == node)
+            .map(|(_, unknown)| unknown);
+        let did_not_fit = self
+            .dropped
+            .keys()
+            .filter(move |(_, of)| *of == node)
+            .map(|(file, _)| *file);
+        on_it
+            .filter(move |unknown| is_listed_later(unknown))
+            .map(|unknown| unknown.file)
+            .chain(did_not_fit)
     }
 
     /// Notes that a pending version was published. Its chunks are recorded now, so no inventory has to find those that
     /// did not fit. The few that were overwritten before wait for the next regular one.
     pub fn published(&mut self, file: FileId, now: Instant) {
         self.published.put(file, now);
-        let nodes = self.dropped.range((file, NodeId(0))..).map(|(key, _)| *key).take_while(|(of, _)| *of == file);
+        let nodes = self
+            .dropped
+            .range((file, NodeId(0))..)
+            .map(|(key, _)| *key)
+            .take_while(|(of, _)| *of == file);
         for key in nodes.collect::<Vec<_>>() {
             self.dropped.remove(&key);
         }
@@ -309,11 +363,17 @@ impl UnknownChunks {
             return None;
         }
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let counts = self.dropped.iter().filter(|((file, node), _)| may_list(*node) && !is_written(*file));
+        let counts = self
+            .dropped
+            .iter()
+            .filter(|((file, node), _)| may_list(*node) && !is_written(*file));
         for ((_, node), count) in counts {
             *by_node.entry(*node).or_default() += count;
         }
-        let node = by_node.into_iter().max_by_key(|(_, count)| *count).map(|(node, _)| node)?;
+        let node = by_node
+            .into_iter()
+            .max_by_key(|(_, count)| *count)
+            .map(|(node, _)| node)?;
         self.inventory_begins(node);
         Some(node)
     }
@@ -337,18 +397,27 @@ impl UnknownChunks {
     pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<Due> {
         let mut taken = Vec::new();
         while taken.len() < limit {
-            let Some((at, node, chunk)) = self.due.first().copied() else { break };
+            let Some((at, node, chunk)) = self.due.first().copied() else {
+                break;
+            };
             if at > now {
                 break;
             }
             self.due.pop_first();
-            let Some(unknown) = self.chunks.get_mut(&(node, chunk)) else { continue };
+            let Some(unknown) = self.chunks.get_mut(&(node, chunk)) else {
+                continue;
+            };
             let age = now.saturating_duration_since(unknown.left);
             unknown.pause = (unknown.pause * 2).min(RECHECK_PAUSE_MAX);
             unknown.next = now + unknown.pause;
             self.due.insert((unknown.next, node, chunk));
             let overdue = age >= grace || self.ended.contains(&unknown.file);
-            taken.push(Due { node, chunk, file: unknown.file, overdue });
+            taken.push(Due {
+                node,
+                chunk,
+                file: unknown.file,
+                overdue,
+            });
         }
         taken
     }
@@ -400,8 +469,20 @@ mod tests {
         let now = 1000 * SECOND_NS;
         let release = |gate| releasable(garbage(), gate, now, |_, _| false, 10).len();
         assert_eq!(release(gate()), 1);
-        assert_eq!(release(Gate { led_for: Duration::from_secs(19), ..gate() }), 0);
-        assert_eq!(release(Gate { all_pins_heard: false, ..gate() }), 0);
+        assert_eq!(
+            release(Gate {
+                led_for: Duration::from_secs(19),
+                ..gate()
+            }),
+            0
+        );
+        assert_eq!(
+            release(Gate {
+                all_pins_heard: false,
+                ..gate()
+            }),
+            0
+        );
     }
 
     fn candidate(n: u32, capacity_bytes: u64, used_bytes: u64) -> Candidate {
@@ -421,16 +502,31 @@ mod tests {
 
     #[test]
     fn a_shortage_is_what_the_emptiest_nodes_lack() {
-        let nodes =
-            [candidate(1, 1000, 500), candidate(2, 1000, 990), candidate(3, 1000, 960), candidate(4, 1000, 999)];
+        let nodes = [
+            candidate(1, 1000, 500),
+            candidate(2, 1000, 990),
+            candidate(3, 1000, 960),
+            candidate(4, 1000, 999),
+        ];
         assert_eq!(shortage(&nodes, 1, 50, 0), 0);
         assert_eq!(shortage(&nodes, 2, 50, 0), 10);
         assert_eq!(shortage(&nodes, 3, 50, 0), 50);
         assert_eq!(shortage(&nodes, 3, 50, 10), 70);
-        let dead = nodes.map(|node| Candidate { state: NodeState::Dead, ..node });
+        let dead = nodes.map(|node| Candidate {
+            state: NodeState::Dead,
+            ..node
+        });
         assert_eq!(shortage(&dead, 3, 50, 0), 0);
-        let broken = [candidate(1, 1000, 500), candidate(2, 1000, 500), candidate(3, 0, 0)];
-        assert_eq!(shortage(&broken, 3, 50, 10), 0, "no trash makes room on a disk that is gone");
+        let broken = [
+            candidate(1, 1000, 500),
+            candidate(2, 1000, 500),
+            candidate(3, 0, 0),
+        ];
+        assert_eq!(
+            shortage(&broken, 3, 50, 10),
+            0,
+            "no trash makes room on a disk that is gone"
+        );
     }
 
     #[test]
@@ -440,8 +536,16 @@ mod tests {
         assert_eq!(ahead(vec![DAY_NS]), DAY_NS);
         assert_eq!(ahead(vec![DAY_NS, 5]), 0, "the other one has a wrong clock");
         assert_eq!(ahead(vec![DAY_NS, 5, DAY_NS + 1]), DAY_NS);
-        assert_eq!(ahead(vec![-DAY_NS, -DAY_NS, 5]), 0, "time that is behind makes nothing old");
-        assert_eq!(ahead(vec![3_000_000_000]), 0, "no clocks agree to the second");
+        assert_eq!(
+            ahead(vec![-DAY_NS, -DAY_NS, 5]),
+            0,
+            "time that is behind makes nothing old"
+        );
+        assert_eq!(
+            ahead(vec![3_000_000_000]),
+            0,
+            "no clocks agree to the second"
+        );
     }
 
     #[test]
@@ -455,7 +559,17 @@ mod tests {
         // clock.
         let s = 1_000_000_000;
         let trash = || [(10 * s, file(1)), (20 * s, file(2)), (1030 * s, file(3))].into_iter();
-        let expired_at = |now_s: i64| expired(trash(), 100 * s, Time { now_ns: now_s * s, ahead_ns: 1000 * s }, 10);
+        let expired_at = |now_s: i64| {
+            expired(
+                trash(),
+                100 * s,
+                Time {
+                    now_ns: now_s * s,
+                    ahead_ns: 1000 * s,
+                },
+                10,
+            )
+        };
         assert_eq!(expired_at(1050), []);
         assert_eq!(expired_at(1110), [file(1)]);
         assert_eq!(expired_at(1130), [file(1), file(2), file(3)]);
@@ -489,7 +603,8 @@ mod tests {
         let t0 = Instant::now();
         let grace = Duration::from_secs(600);
         let mut unknown = UnknownChunks::new(10);
-        let (node, chunk) = (NodeId(1), ChunkId([1; 32]));
+        let node = NodeId(1);
+        let chunk = ChunkId([1; 32]);
         unknown.note(node, chunk, file(1), t0);
         unknown.note(node, chunk, file(1), t0 + Duration::from_secs(500));
         let mut lookups = 0;
@@ -501,28 +616,60 @@ mod tests {
         }
         assert!((10..20).contains(&lookups), "{lookups}");
         let due = unknown.take_due(grace, 10, t0 + Duration::from_secs(661));
-        assert_eq!(due, [Due { node, chunk, file: file(1), overdue: true }]);
+        assert_eq!(
+            due,
+            [Due {
+                node,
+                chunk,
+                file: file(1),
+                overdue: true
+            }]
+        );
         // A chunk that was left behind after an hour of writing is kept for as long as the chunks that were written
         // last.
         unknown.is_written(node, chunk, t0 + Duration::from_secs(3600));
-        let due = |unknown: &mut UnknownChunks, second| unknown.take_due(grace, 10, t0 + Duration::from_secs(second));
+        let due = |unknown: &mut UnknownChunks, second| {
+            unknown.take_due(grace, 10, t0 + Duration::from_secs(second))
+        };
         assert!(due(&mut unknown, 4199).iter().all(|due| !due.overdue));
         assert!(due(&mut unknown, 4260).iter().all(|due| due.overdue));
         unknown.ended(file(2));
         unknown.note(node, ChunkId([9; 32]), file(2), t0);
         let due = due(&mut unknown, 1);
-        assert!(due.iter().any(|due| due.file == file(2) && due.overdue), "its writer has ended: {due:?}");
+        assert!(
+            due.iter().any(|due| due.file == file(2) && due.overdue),
+            "its writer has ended: {due:?}"
+        );
         unknown.forget(node, ChunkId([9; 32]));
         unknown.forget(node, chunk);
         assert!(unknown.is_empty() && unknown.due.is_empty());
         unknown.note(node, chunk, file(1), t0);
         unknown.note(NodeId(2), chunk, file(1), t0);
         unknown.forget_node(node);
-        assert_eq!((unknown.len(), unknown.due.len()), (1, 1), "what another node has is kept");
-        assert_eq!((unknown.files_on(node).count(), unknown.files_on(NodeId(2)).count()), (0, 1));
+        assert_eq!(
+            (unknown.len(), unknown.due.len()),
+            (1, 1),
+            "what another node has is kept"
+        );
+        assert_eq!(
+            (
+                unknown.files_on(node).count(),
+                unknown.files_on(NodeId(2)).count()
+            ),
+            (0, 1)
+        );
         unknown.published(file(1), t0 + Duration::from_secs(1));
-        unknown.note(NodeId(2), ChunkId([2; 32]), file(1), t0 + Duration::from_secs(12));
-        assert_eq!(unknown.files_on(NodeId(2)).count(), 1, "what was written over is not listed any more");
+        unknown.note(
+            NodeId(2),
+            ChunkId([2; 32]),
+            file(1),
+            t0 + Duration::from_secs(12),
+        );
+        assert_eq!(
+            unknown.files_on(NodeId(2)).count(),
+            1,
+            "what was written over is not listed any more"
+        );
     }
 
     #[test]
@@ -534,11 +681,25 @@ mod tests {
         (0..3).for_each(|n| unknown.note(NodeId(2), chunk(n), file(1), now));
         assert_eq!((unknown.len(), unknown.dropped()), (4, 4));
         unknown.forget(NodeId(1), chunk(0));
-        assert_eq!(unknown.take_crowded_out(|_| true, |_| false), None, "most are still unknown");
+        assert_eq!(
+            unknown.take_crowded_out(|_| true, |_| false),
+            None,
+            "most are still unknown"
+        );
         unknown.forget(NodeId(1), chunk(1));
-        assert_eq!(unknown.take_crowded_out(|node| node != NodeId(2), |_| false), Some(NodeId(1)));
-        assert_eq!(unknown.take_crowded_out(|_| true, |_| false), Some(NodeId(2)));
-        assert_eq!(unknown.take_crowded_out(|_| true, |_| false), None, "once each");
+        assert_eq!(
+            unknown.take_crowded_out(|node| node != NodeId(2), |_| false),
+            Some(NodeId(1))
+        );
+        assert_eq!(
+            unknown.take_crowded_out(|_| true, |_| false),
+            Some(NodeId(2))
+        );
+        assert_eq!(
+            unknown.take_crowded_out(|_| true, |_| false),
+            None,
+            "once each"
+        );
         (0..3).for_each(|n| unknown.note(NodeId(2), chunk(n), file(1), now));
         assert_eq!((unknown.len(), unknown.dropped()), (4, 1));
         unknown.inventory_begins(NodeId(2));
@@ -550,7 +711,9 @@ mod tests {
         let now = Instant::now();
         let mut unknown = UnknownChunks::new(4);
         let write = |unknown: &mut UnknownChunks, of, first: u8| {
-            (0..8).for_each(|n| unknown.note(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), of, now));
+            (0..8).for_each(|n| {
+                unknown.note(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), of, now)
+            });
         };
         let settle = |unknown: &mut UnknownChunks| {
             (0..4).for_each(|n| unknown.forget(NodeId(u32::from(n % 2)), ChunkId([n; 32])));
@@ -560,18 +723,38 @@ mod tests {
         assert_eq!((unknown.len(), unknown.dropped()), (4, 12));
         unknown.published(file(1), now);
         settle(&mut unknown);
-        assert_eq!(unknown.take_crowded_out(|_| true, |of| of == file(2)), None, "one is published, one still written");
-        assert!(unknown.files_on(NodeId(0)).any(|of| of == file(2)), "a drain waits for the one that is still written");
+        assert_eq!(
+            unknown.take_crowded_out(|_| true, |of| of == file(2)),
+            None,
+            "one is published, one still written"
+        );
+        assert!(
+            unknown.files_on(NodeId(0)).any(|of| of == file(2)),
+            "a drain waits for the one that is still written"
+        );
         unknown.ended(file(2));
-        assert!(unknown.take_crowded_out(|_| true, |_| false).is_some(), "its writer gave up");
+        assert!(
+            unknown.take_crowded_out(|_| true, |_| false).is_some(),
+            "its writer gave up"
+        );
 
         // With too many files to tell them apart, the inventories find everything.
         let mut unknown = UnknownChunks::new(0);
-        let many = |n: usize| FileId(std::array::from_fn(|i| n.to_be_bytes().get(i).copied().unwrap_or(1)));
+        let many = |n: usize| {
+            FileId(std::array::from_fn(|i| {
+                n.to_be_bytes().get(i).copied().unwrap_or(1)
+            }))
+        };
         (0..DROPPED_MAX + 5).for_each(|n| unknown.note(NodeId(1), ChunkId([1; 32]), many(n), now));
-        assert_eq!((unknown.dropped.len(), unknown.dropped()), (DROPPED_MAX + 1, DROPPED_MAX as u64 + 5));
+        assert_eq!(
+            (unknown.dropped.len(), unknown.dropped()),
+            (DROPPED_MAX + 1, DROPPED_MAX as u64 + 5)
+        );
         (0..DROPPED_MAX + 5).for_each(|n| unknown.published(many(n), now));
         assert_eq!(unknown.dropped(), 5);
-        assert_eq!(unknown.take_crowded_out(|_| true, |_| false), Some(NodeId(1)));
+        assert_eq!(
+            unknown.take_crowded_out(|_| true, |_| false),
+            Some(NodeId(1))
+        );
     }
 }

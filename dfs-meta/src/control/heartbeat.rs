@@ -153,7 +153,16 @@ impl Handle {
             let known = state.nodes().find(|node| node.uuid == asked.uuid);
             known.is_some_and(|node| node.health != Health::Alive)
         });
-        let Registration { uuid, name, address, rack, capacity_bytes, used_bytes, chunk_count, incarnation } = asked;
+        let Registration {
+            uuid,
+            name,
+            address,
+            rack,
+            capacity_bytes,
+            used_bytes,
+            chunk_count,
+            incarnation,
+        } = asked;
         self.check_place(uuid, &address, incarnation)?;
         let command = Command::RegisterNode {
             uuid,
@@ -170,7 +179,10 @@ impl Handle {
         })?;
         crash::point(Point::RegistrationApplied);
         let Reply::Node { node, created } = reply else {
-            return Err(RpcError::new(ErrorCode::Internal, "registration was answered with something else"));
+            return Err(RpcError::new(
+                ErrorCode::Internal,
+                "registration was answered with something else",
+            ));
         };
         let registered_ns = self.inner.raft.now_ns();
         // With fewer chunks than recorded, one of its disks may be gone.
@@ -185,7 +197,14 @@ impl Handle {
             self.note_space(soft, node, capacity_bytes, used_bytes);
             soft.heard(
                 node,
-                Report { capacity_bytes, used_bytes, chunk_count, active_streams: 0, clock: None, has_beaten: false },
+                Report {
+                    capacity_bytes,
+                    used_bytes,
+                    chunk_count,
+                    active_streams: 0,
+                    clock: None,
+                    has_beaten: false,
+                },
                 now,
             );
             soft.inventories.registered(node, now);
@@ -210,7 +229,15 @@ impl Handle {
             };
             state.nodes().find(is_rival).cloned()
         });
-        let Some(Node { id, name, address: place, .. }) = rival else { return Ok(()) };
+        let Some(Node {
+            id,
+            name,
+            address: place,
+            ..
+        }) = rival
+        else {
+            return Ok(());
+        };
         self.displaced(uuid, address);
         let message = format!(
             "node {id} ({name}) runs at {place} with the same identity: the data directory was copied, or its disks were spread over \
@@ -229,7 +256,9 @@ impl Handle {
         });
         // Without leadership there is nothing to note.
         let _ = self.lead(|soft, now| {
-            rivals.iter().for_each(|rival| soft.detector.accuse(*rival, Accuser::Successor, now));
+            rivals
+                .iter()
+                .for_each(|rival| soft.detector.accuse(*rival, Accuser::Successor, now));
         });
     }
 
@@ -238,7 +267,8 @@ impl Handle {
     /// # Errors
     /// As [`Handle::register`].
     pub async fn deregister(&self, node: NodeId, incarnation: u64) -> Result<(), RpcError> {
-        self.apply(Command::DeregisterNode { node, incarnation }).await?;
+        self.apply(Command::DeregisterNode { node, incarnation })
+            .await?;
         tracing::info!(%node, "storage node stopped");
         self.lead(|soft, _| soft.detector.left(node))
     }
@@ -249,8 +279,16 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn starting(&self, uuid: Uuid) -> Result<(), RpcError> {
-        let node = self.inner.raft.peek(|state| state.nodes().find(|node| node.uuid == uuid).map(|node| node.id));
-        self.lead(|soft, now| node.into_iter().for_each(|node| soft.detector.expect(node, now)))
+        let node = self.inner.raft.peek(|state| {
+            state
+                .nodes()
+                .find(|node| node.uuid == uuid)
+                .map(|node| node.id)
+        });
+        self.lead(|soft, now| {
+            node.into_iter()
+                .for_each(|node| soft.detector.expect(node, now))
+        })
     }
 
     /// Processes a heartbeat and returns the orders for the node.
@@ -261,18 +299,32 @@ impl Handle {
         let known = self
             .inner
             .raft
-            .read(|state| state.node(beat.node).map(|node| (node.incarnation, node.is_member())))
+            .read(|state| {
+                state
+                    .node(beat.node)
+                    .map(|node| (node.incarnation, node.is_member()))
+            })
             .await?
             .is_some_and(|(incarnation, is_member)| incarnation == beat.incarnation && is_member);
         let term = self.term();
         if !known {
             let leadership = self.lead(|soft, _| soft.leadership)?;
-            return Ok(Orders { register_again: true, term, leadership, ..Orders::default() });
+            return Ok(Orders {
+                register_again: true,
+                term,
+                leadership,
+                ..Orders::default()
+            });
         }
         self.note_report(&beat)?;
         self.judge(beat.node).await?;
         // First, because a good copy of the same chunk may have been stored since.
-        self.take_disks(beat.node, std::mem::take(&mut beat.quarantined), std::mem::take(&mut beat.notices)).await?;
+        self.take_disks(
+            beat.node,
+            std::mem::take(&mut beat.quarantined),
+            std::mem::take(&mut beat.notices),
+        )
+        .await?;
         self.take_difference(&beat).await?;
         self.take_confirmed(beat.node, &beat.confirmed).await?;
         if let Some(page) = beat.page {
@@ -292,7 +344,9 @@ impl Handle {
     fn may_repair(&self, node: NodeId) -> Result<bool, RpcError> {
         let alarm = self.inner.raft.peek(|state| {
             let now_ns = self.inner.raft.now_ns();
-            let is_alarming = |n: &Node| n.health == Health::Suspect && n.chunk_count > 0 && !n.is_excused(now_ns);
+            let is_alarming = |n: &Node| {
+                n.health == Health::Suspect && n.chunk_count > 0 && !n.is_excused(now_ns)
+            };
             state.nodes().any(is_alarming) && state.node(node).is_some_and(|n| n.chunk_count > 0)
         });
         Ok(alarm || self.lead(|soft, _| soft.planner.has_jobs(node))?)
@@ -311,13 +365,27 @@ impl Handle {
     }
 
     fn note_report(&self, beat: &Heartbeat) -> Result<(), RpcError> {
-        let Heartbeat { node, capacity_bytes, used_bytes, chunk_count, active_streams, clock_ns, .. } = *beat;
-        let accused: Vec<NodeId> = self
+        let Heartbeat {
+            node,
+            capacity_bytes,
+            used_bytes,
+            chunk_count,
+            active_streams,
+            clock_ns,
+            ..
+        } = *beat;
+        let accused: Vec<NodeId> = self.inner.raft.peek(|state| {
+            beat.unreachable
+                .iter()
+                .copied()
+                .filter(|id| state.node(*id).is_some())
+                .collect()
+        });
+        let now_ns = self.inner.raft.now_ns();
+        let recorded = self
             .inner
             .raft
-            .peek(|state| beat.unreachable.iter().copied().filter(|id| state.node(*id).is_some()).collect());
-        let now_ns = self.inner.raft.now_ns();
-        let recorded = self.inner.raft.peek(|state| state.node(node).map_or(0, |node| node.chunk_count));
+            .peek(|state| state.node(node).map_or(0, |node| node.chunk_count));
         self.lead(|soft, now| {
             self.note_space(soft, node, capacity_bytes, used_bytes);
             // The leader before this one may have been searching for copies that were lost with a disk.
@@ -327,7 +395,14 @@ impl Handle {
             let clock = (clock_ns > 0).then_some((clock_ns, now));
             soft.heard(
                 node,
-                Report { capacity_bytes, used_bytes, chunk_count, active_streams, clock, has_beaten: true },
+                Report {
+                    capacity_bytes,
+                    used_bytes,
+                    chunk_count,
+                    active_streams,
+                    clock,
+                    has_beaten: true,
+                },
                 now,
             );
             // The notice of the failure may have gone to the leader before this one.
@@ -346,7 +421,10 @@ impl Handle {
     pub(super) fn note_return(&self, soft: &mut Soft, node: NodeId, now: Instant) {
         if let Some(times) = soft.detector.returned(node, now) {
             tracing::warn!(%node, times, "storage node keeps disconnecting: nothing new is placed on it for a while");
-            self.record_event(Fact::NodeFlapping { node, times: times.into() });
+            self.record_event(Fact::NodeFlapping {
+                node,
+                times: times.into(),
+            });
         }
     }
 
@@ -360,12 +438,20 @@ impl Handle {
             true if !was_low => {
                 soft.low_on_space.insert(node);
                 tracing::info!(%node, used_bytes, capacity_bytes, "storage node is nearly full");
-                self.record_event(Fact::SpaceLow { node, used_bytes, capacity_bytes });
+                self.record_event(Fact::SpaceLow {
+                    node,
+                    used_bytes,
+                    capacity_bytes,
+                });
             }
             false if was_low => {
                 soft.low_on_space.remove(&node);
                 tracing::info!(%node, used_bytes, capacity_bytes, "storage node has room again");
-                self.record_event(Fact::SpaceRecovered { node, used_bytes, capacity_bytes });
+                self.record_event(Fact::SpaceRecovered {
+                    node,
+                    used_bytes,
+                    capacity_bytes,
+                });
             }
             _ => {}
         }
@@ -380,18 +466,34 @@ impl Handle {
             tracing::info!(%node, chunks = early, "copies of chunks that no file lists are lost");
         }
         let lost: Vec<ChunkId> = self.inner.raft.peek(|state| {
-            let recorded = |chunk: &ChunkId| state.chunk(*chunk).is_some_and(|c| c.replicas.contains(&node));
+            let recorded = |chunk: &ChunkId| {
+                state
+                    .chunk(*chunk)
+                    .is_some_and(|c| c.replicas.contains(&node))
+            };
             // A trimmed copy may have been recorded again before the order was carried out.
-            beat.removed.iter().chain(&beat.deleted).copied().filter(recorded).collect()
+            beat.removed
+                .iter()
+                .chain(&beat.deleted)
+                .copied()
+                .filter(recorded)
+                .collect()
         });
         self.lose(node, lost, "the node reported them gone").await?;
-        let confirmed: Vec<ChunkId> = self
-            .inner
-            .raft
-            .peek(|state| beat.deleted.iter().copied().filter(|chunk| state.is_doomed(node, *chunk)).collect());
+        let confirmed: Vec<ChunkId> = self.inner.raft.peek(|state| {
+            beat.deleted
+                .iter()
+                .copied()
+                .filter(|chunk| state.is_doomed(node, *chunk))
+                .collect()
+        });
         for chunks in confirmed.chunks(COMMAND_CHUNKS_MAX) {
             crash::point(Point::DeletionHeard);
-            self.apply(Command::ConfirmDeleted { node, chunks: chunks.to_vec() }).await?;
+            self.apply(Command::ConfirmDeleted {
+                node,
+                chunks: chunks.to_vec(),
+            })
+            .await?;
         }
         self.lead(|soft, _| {
             for chunk in beat.removed.iter().chain(&beat.deleted) {
@@ -402,7 +504,9 @@ impl Handle {
                 }
             }
             // It may get a new copy now.
-            beat.deleted.iter().for_each(|chunk| soft.planner.trust(*chunk, node));
+            beat.deleted
+                .iter()
+                .for_each(|chunk| soft.planner.trust(*chunk, node));
         })
     }
 
@@ -425,32 +529,51 @@ impl Handle {
         self.lead(|soft, now| {
             // A disk may have been repaired while the node was stopped. Names alone do not show that, because copies
             // that cannot be read have names as well.
-            held.iter().for_each(|held| soft.lost.is_back(node, held.chunk));
+            held.iter()
+                .for_each(|held| soft.lost.is_back(node, held.chunk));
             unrecorded.retain(|(chunk, node)| !soft.is_trimmed(*chunk, &[*node]));
-            unknown.iter().for_each(|(chunk, file)| soft.unknown.note(node, *chunk, *file, now));
+            unknown
+                .iter()
+                .for_each(|(chunk, file)| soft.unknown.note(node, *chunk, *file, now));
         })?;
         for replicas in unrecorded.chunks(COMMAND_CHUNKS_MAX) {
-            self.apply(Command::ReplicasAdded { replicas: replicas.to_vec() }).await?;
+            self.apply(Command::ReplicasAdded {
+                replicas: replicas.to_vec(),
+            })
+            .await?;
         }
         Ok(())
     }
 
     async fn take_page(&self, node: NodeId, page: Page) -> Result<(), RpcError> {
-        let (again, run) = (self.settings().inventory_interval, page.run);
+        let again = self.settings().inventory_interval;
+        let run = page.run;
         let findings = self.lead(|soft, now| soft.inventories.page(node, page, now + again))??;
-        let Some(findings) = findings else { return Ok(()) };
+        let Some(findings) = findings else {
+            return Ok(());
+        };
         crash::point(Point::InventoryCompared);
         self.take_held(node, &findings.present).await?;
         let missing: Vec<ChunkId> = self.inner.raft.peek(|state| {
-            let recorded = |chunk: &ChunkId| state.chunk(*chunk).is_some_and(|c| c.replicas.contains(&node));
+            let recorded = |chunk: &ChunkId| {
+                state
+                    .chunk(*chunk)
+                    .is_some_and(|c| c.replicas.contains(&node))
+            };
             findings.missing.iter().copied().filter(recorded).collect()
         });
-        self.lose(node, missing, "they are not in its inventory").await?;
+        self.lose(node, missing, "they are not in its inventory")
+            .await?;
         crash::point(Point::InventoryApplied);
         self.lead(|soft, now| soft.inventories.taken(node, run, findings.end, now + again))
     }
 
-    pub(super) async fn lose(&self, node: NodeId, chunks: Vec<ChunkId>, why: &str) -> Result<(), RpcError> {
+    pub(super) async fn lose(
+        &self,
+        node: NodeId,
+        chunks: Vec<ChunkId>,
+        why: &str,
+    ) -> Result<(), RpcError> {
         if chunks.is_empty() {
             return Ok(());
         }
@@ -461,11 +584,21 @@ impl Handle {
             soft.trimmer.forget_all(&chunks);
             // Some may still be noted as unknown from an earlier report. The next look-up must not record copies that
             // are gone.
-            chunks.iter().for_each(|chunk| soft.unknown.forget(node, *chunk));
+            chunks
+                .iter()
+                .for_each(|chunk| soft.unknown.forget(node, *chunk));
         })?;
         for chunks in chunks.chunks(COMMAND_CHUNKS_MAX) {
-            self.apply(Command::ReplicasLost { node, chunks: chunks.to_vec() }).await?;
-            self.record_event(Fact::CopiesLost { node, copies: chunks.len() as u64, reason: why.to_owned() });
+            self.apply(Command::ReplicasLost {
+                node,
+                chunks: chunks.to_vec(),
+            })
+            .await?;
+            self.record_event(Fact::CopiesLost {
+                node,
+                copies: chunks.len() as u64,
+                reason: why.to_owned(),
+            });
         }
         // Copy them now, not in the next round.
         self.inner.finished.notify_one();
@@ -488,7 +621,10 @@ impl Handle {
         })?;
         let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         self.inner.raft.peek(|state| {
-            for Ready { chunk, victim, .. } in ready.iter().filter(|ready| is_still_over_replicated(state, ready)) {
+            for Ready { chunk, victim, .. } in ready
+                .iter()
+                .filter(|ready| is_still_over_replicated(state, ready))
+            {
                 by_victim.entry(*victim).or_default().push(*chunk);
             }
         });
@@ -504,7 +640,8 @@ impl Handle {
             let wanted = self.inner.raft.peek(|state| state.settings().replication);
             chunks.retain(|chunk| soft.trim(victim, *chunk, wanted, now));
             for chunk in &chunks {
-                soft.planner.distrust(*chunk, victim, "a surplus copy is being deleted", now);
+                soft.planner
+                    .distrust(*chunk, victim, "a surplus copy is being deleted", now);
             }
         })?;
         if chunks.is_empty() {
@@ -512,7 +649,12 @@ impl Handle {
         }
         tracing::info!(node = %victim, chunks = chunks.len(), "deleting surplus copies");
         crash::point(Point::TrimConfirmed);
-        let dropped = self.apply(Command::ReplicasLost { node: victim, chunks: chunks.clone() }).await;
+        let dropped = self
+            .apply(Command::ReplicasLost {
+                node: victim,
+                chunks: chunks.clone(),
+            })
+            .await;
         if dropped.is_err() {
             // A copy that is still recorded is not deleted. The next round finds it again.
             self.lead(|soft, _| {
@@ -523,10 +665,17 @@ impl Handle {
             })?;
         } else {
             crash::point(Point::TrimRecorded);
-            let length =
-                |chunk: &ChunkId| self.inner.raft.peek(|state| state.chunk(*chunk).map_or(0, |c| u64::from(c.length)));
+            let length = |chunk: &ChunkId| {
+                self.inner
+                    .raft
+                    .peek(|state| state.chunk(*chunk).map_or(0, |c| u64::from(c.length)))
+            };
             let bytes = chunks.iter().map(length).sum();
-            self.record_event(Fact::CopiesTrimmed { node: victim, copies: chunks.len() as u64, bytes });
+            self.record_event(Fact::CopiesTrimmed {
+                node: victim,
+                copies: chunks.len() as u64,
+                bytes,
+            });
         }
         dropped.map(drop)
     }
@@ -538,12 +687,16 @@ impl Handle {
         self.lead(|soft, now| {
             self.inner.raft.peek(|state| {
                 // After a restore, an older backup may still be needed, and it may list the doomed chunks.
-                let doomed = state.doomed(node).take(if state.restored().is_none() { page } else { 0 });
+                let doomed =
+                    state
+                        .doomed(node)
+                        .take(if state.restored().is_none() { page } else { 0 });
                 let mut delete: Vec<ChunkId> = doomed.map(|(chunk, _)| chunk).collect();
                 let room = page - delete.len();
                 let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
                 let trimmed = soft.trimmed.range_mut(of_node);
-                let due = trimmed.filter(|((_, chunk), copy)| may_trim(state, node, *chunk, copy.others));
+                let due =
+                    trimmed.filter(|((_, chunk), copy)| may_trim(state, node, *chunk, copy.others));
                 for ((_, chunk), copy) in due.take(room) {
                     copy.since = now;
                     delete.push(*chunk);
@@ -552,7 +705,11 @@ impl Handle {
                     .planner
                     .issue(node, now, |job| is_wanted(state, job))
                     .into_iter()
-                    .filter_map(|job| state.node(job.target).map(|target| (job, target.address.clone())))
+                    .filter_map(|job| {
+                        state
+                            .node(job.target)
+                            .map(|target| (job, target.address.clone()))
+                    })
                     .collect();
                 let recorded = |after, limit| state.chunks_on(node, after).take(limit).collect();
                 let was_under_way = soft.inventories.is_under_way(node);
@@ -560,10 +717,22 @@ impl Handle {
                 if soft.inventories.is_under_way(node) && !was_under_way {
                     soft.unknown.inventory_begins(node);
                 }
-                let (streams, mut confirm) = (soft.planner.streams(), soft.trimmer.asks(node));
+                let streams = soft.planner.streams();
+                let mut confirm = soft.trimmer.asks(node);
                 confirm.extend(soft.checks.asks(node));
-                let (scrub, leadership) = (soft.disks.order(node), soft.leadership);
-                Orders { delete, repair, streams, confirm, scrub, inventory, term, leadership, ..Orders::default() }
+                let scrub = soft.disks.order(node);
+                let leadership = soft.leadership;
+                Orders {
+                    delete,
+                    repair,
+                    streams,
+                    confirm,
+                    scrub,
+                    inventory,
+                    term,
+                    leadership,
+                    ..Orders::default()
+                }
             })
         })
     }
@@ -582,7 +751,11 @@ fn sighting(state: &State, node: NodeId, held: &Held) -> Sighting {
 /// Whether a copy may be deleted now: either the chunk is not needed, or this copy is not recorded and enough others on
 /// live nodes are. More copies may be wanted than when it was trimmed.
 pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32) -> bool {
-    let is_sure = |id: &&NodeId| state.node(**id).is_some_and(|node| node.is_member() && node.health == Health::Alive);
+    let is_sure = |id: &&NodeId| {
+        state
+            .node(**id)
+            .is_some_and(|node| node.is_member() && node.health == Health::Alive)
+    };
     state.chunk(chunk).is_none_or(|chunk| {
         let sure = chunk.replicas.iter().filter(is_sure).count();
         !chunk.replicas.contains(&node) && sure >= others.max(state.settings().replication) as usize
@@ -591,15 +764,25 @@ pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32)
 
 /// Whether all confirmed copies are still recorded and on live nodes, in addition to the one that is to go.
 fn is_still_over_replicated(state: &State, ready: &Ready) -> bool {
-    let Ready { chunk, victim, confirmed } = ready;
-    let is_alive = |id: &NodeId| state.node(*id).is_some_and(|node| node.state() == NodeState::Alive);
+    let Ready {
+        chunk,
+        victim,
+        confirmed,
+    } = ready;
+    let is_alive = |id: &NodeId| {
+        state
+            .node(*id)
+            .is_some_and(|node| node.state() == NodeState::Alive)
+    };
     let wanted = state.settings().replication;
     state.chunk(*chunk).is_some_and(|found| {
         // More copies may be wanted than when the others were asked.
         found.counted() > wanted
             && confirmed.len() >= wanted as usize
             && found.replicas.contains(victim)
-            && confirmed.iter().all(|id| found.replicas.contains(id) && is_alive(id))
+            && confirmed
+                .iter()
+                .all(|id| found.replicas.contains(id) && is_alive(id))
     })
 }
 
@@ -608,7 +791,8 @@ fn is_wanted(state: &State, job: &Job) -> bool {
     state.chunk(job.chunk).is_some_and(|chunk| {
         let is_moved = job.moving && state.rebalance().running && chunk.is_published();
         let missing = chunk.counted() < state.settings().replication || job.urgent || is_moved;
-        let is_between = chunk.replicas.contains(&job.source) && !chunk.replicas.contains(&job.target);
+        let is_between =
+            chunk.replicas.contains(&job.source) && !chunk.replicas.contains(&job.target);
         missing && chunk.is_acknowledged() && is_between
     })
 }

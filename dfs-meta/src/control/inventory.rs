@@ -126,7 +126,10 @@ impl Inventories {
     /// The first request gets the number after `last`, so that two leaders never use the same numbers.
     #[must_use]
     pub fn new(last: u64) -> Self {
-        Self { counter: last, ..Self::default() }
+        Self {
+            counter: last,
+            ..Self::default()
+        }
     }
 
     /// Schedules a full inventory of `node` at `at`, from the start.
@@ -216,7 +219,11 @@ impl Inventories {
         let is_due = !self.is_searching(node) && self.due.get(&node).is_some_and(|at| *at <= now);
         let names_only = self.is_searching(node) || is_due && !self.taken.contains(&node);
         let (aim, limit, interval) = if names_only {
-            (Aim::Losses, limit.saturating_mul(NAMES_FACTOR), NAMES_INTERVAL)
+            (
+                Aim::Losses,
+                limit.saturating_mul(NAMES_FACTOR),
+                NAMES_INTERVAL,
+            )
         } else {
             (Aim::All, limit, PAGE_INTERVAL)
         };
@@ -235,9 +242,18 @@ impl Inventories {
             self.counter += 1;
             let recorded = recorded(after, limit as usize);
             let truncated = recorded.len() >= limit as usize;
-            Outstanding { run: self.counter, expected: recorded.into_iter().collect(), truncated }
+            Outstanding {
+                run: self.counter,
+                expected: recorded.into_iter().collect(),
+                truncated,
+            }
         });
-        Some(Request { after, limit, run: outstanding.run, names_only })
+        Some(Request {
+            after,
+            limit,
+            run: outstanding.run,
+            names_only,
+        })
     }
 
     /// Whether another page may be requested now, after which no other is for `interval` on average. The rate is limited
@@ -254,7 +270,10 @@ impl Inventories {
     /// What the request with this number is for; `None` if no page is expected for it.
     fn aim(&self, node: NodeId, number: u64) -> Option<Aim> {
         let is_asked = |aim: &Aim| {
-            let asked = self.runs.get(&(node, *aim)).and_then(|run| run.outstanding.as_ref());
+            let asked = self
+                .runs
+                .get(&(node, *aim))
+                .and_then(|run| run.outstanding.as_ref());
             asked.is_some_and(|asked| asked.run == number)
         };
         [Aim::Losses, Aim::All].into_iter().find(is_asked)
@@ -267,11 +286,24 @@ impl Inventories {
     /// # Errors
     /// [`ErrorCode::InvalidArgument`] if the page is out of order, or empty without being the last. The inventory then
     /// starts over with the next request.
-    pub fn page(&mut self, node: NodeId, page: Page, again_at: Instant) -> Result<Option<Findings>, RpcError> {
-        let Some(aim) = self.aim(node, page.run) else { return Ok(None) };
-        let Some(run) = self.runs.get(&(node, aim)) else { return Ok(None) };
-        let Some(asked) = run.outstanding.as_ref() else { return Ok(None) };
-        let (mut expected, truncated, after) = (asked.expected.clone(), asked.truncated, run.after);
+    pub fn page(
+        &mut self,
+        node: NodeId,
+        page: Page,
+        again_at: Instant,
+    ) -> Result<Option<Findings>, RpcError> {
+        let Some(aim) = self.aim(node, page.run) else {
+            return Ok(None);
+        };
+        let Some(run) = self.runs.get(&(node, aim)) else {
+            return Ok(None);
+        };
+        let Some(asked) = run.outstanding.as_ref() else {
+            return Ok(None);
+        };
+        let mut expected = asked.expected.clone();
+        let truncated = asked.truncated;
+        let after = run.after;
         if !is_ordered(&page, after) {
             match aim {
                 Aim::Losses => self.search(node),
@@ -282,28 +314,48 @@ impl Inventories {
                 format!("node {node} sent a malformed inventory page"),
             ));
         }
-        let page_end = if page.last { None } else { page.chunks.last().map(|held| held.chunk) };
-        let record_end = if truncated { expected.last().copied() } else { None };
+        let page_end = if page.last {
+            None
+        } else {
+            page.chunks.last().map(|held| held.chunk)
+        };
+        let record_end = if truncated {
+            expected.last().copied()
+        } else {
+            None
+        };
         let end = match (page_end, record_end) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
         let within = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
-        let present: Vec<_> = page.chunks.into_iter().filter(|held| within(&held.chunk)).collect();
+        let present: Vec<_> = page
+            .chunks
+            .into_iter()
+            .filter(|held| within(&held.chunk))
+            .collect();
         for held in &present {
             expected.remove(&held.chunk);
         }
         let missing = expected.into_iter().filter(within).collect();
         // Without their footers, copies that are not recorded cannot be judged. The full inventory does that.
         let present = if aim == Aim::All { present } else { vec![] };
-        Ok(Some(Findings { missing, present, end }))
+        Ok(Some(Findings {
+            missing,
+            present,
+            end,
+        }))
     }
 
     /// The findings of the page with this number are recorded up to `end`. The inventory continues from there, or is
     /// complete.
     pub fn taken(&mut self, node: NodeId, run: u64, end: Option<ChunkId>, again_at: Instant) {
-        let Some(aim) = self.aim(node, run) else { return };
-        let Some(of) = self.runs.get_mut(&(node, aim)) else { return };
+        let Some(aim) = self.aim(node, run) else {
+            return;
+        };
+        let Some(of) = self.runs.get_mut(&(node, aim)) else {
+            return;
+        };
         match (end, aim) {
             (Some(end), _) => (of.after, of.outstanding) = (Some(end), None),
             (None, Aim::Losses) => {
@@ -341,8 +393,14 @@ pub fn first_due(since: Instant, delay: Duration, node: NodeId) -> Instant {
 }
 
 fn is_ordered(page: &Page, after: Option<ChunkId>) -> bool {
-    let ascending = page.chunks.windows(2).all(|pair| pair[0].chunk < pair[1].chunk);
-    let behind = page.chunks.first().is_none_or(|first| after.is_none_or(|after| first.chunk > after));
+    let ascending = page
+        .chunks
+        .windows(2)
+        .all(|pair| pair[0].chunk < pair[1].chunk);
+    let behind = page
+        .chunks
+        .first()
+        .is_none_or(|first| after.is_none_or(|after| first.chunk > after));
     ascending && behind && (page.last || !page.chunks.is_empty())
 }
 
@@ -359,79 +417,92 @@ mod tests {
     }
 
     fn held(chunk: ChunkId) -> Held {
-        Held { chunk, file: FileId([9; 16]), length: 1 }
+        Held {
+            chunk,
+            file: FileId([9; 16]),
+            length: 1,
+        }
     }
 
     /// The state after a first inventory of the node.
     fn with_taken(last: u64) -> Inventories {
-        Inventories { taken: HashSet::from([NODE]), ..Inventories::new(last) }
+        Inventories {
+            taken: HashSet::from([NODE]),
+            ..Inventories::new(last)
+        }
     }
 
     fn behind(set: &BTreeSet<u8>, after: Option<ChunkId>, limit: usize) -> Vec<ChunkId> {
-        set.iter().map(|n| chunk(*n)).filter(|c| after.is_none_or(|after| *c > after)).take(limit).collect()
+        set.iter()
+            .map(|n| chunk(*n))
+            .filter(|c| after.is_none_or(|after| *c > after))
+            .take(limit)
+            .collect()
     }
 
     proptest! {
-        #[test]
-        fn pages_find_exactly_the_differences(
-            disk in proptest::collection::btree_set(any::<u8>(), 0..60),
-            record in proptest::collection::btree_set(any::<u8>(), 0..60),
-            limit in 1..20u32,
-            late in proptest::collection::btree_set(any::<u8>(), 0..20),
-        ) {
-            let now = Instant::now();
-            let mut disk = disk;
-            let mut record = record;
-            let (disk_before, record_before) = (disk.clone(), record.clone());
-            let mut inventories = with_taken(7 << 32);
-            inventories.want(NODE, now);
-            let (mut missing, mut present) = (BTreeSet::new(), BTreeSet::new());
-            let mut late = late.into_iter();
-            for round in 0.. {
-                prop_assert!(round < 200, "ends");
-                let now = now + PAGE_INTERVAL * round;
-                let ask = |inventories: &mut Inventories| {
-                    inventories.request(NODE, now, limit, |after, limit| behind(&record, after, limit))
-                };
-                let Some(request) = ask(&mut inventories) else { break };
-                let again = ask(&mut inventories);
-                prop_assert_eq!(again.as_ref(), Some(&request), "repeated until it is answered");
-                let listed = behind(&disk, request.after, limit as usize);
-                let last = listed.len() < limit as usize;
-                // Stored and recorded after the node has listed its disk.
-                if let Some(n) = late.next() {
-                    disk.insert(n);
-                    record.insert(n);
+            #[test]
+            fn pages_find_exactly_the_differences(
+                disk in proptest::collection::btree_set(any::<u8>(), 0..60),
+                record in proptest::collection::btree_set(any::<u8>(), 0..60),
+                limit in 1..20u32,
+                late in proptest::collection::btree_set(any::<u8>(), 0..20),
+            ) {
+                let now = Instant::now();
+                let mut disk = disk;
+                let mut record = record;
+                let disk_before = disk.clone();
+    let record_before = record.clone();
+                let mut inventories = with_taken(7 << 32);
+                inventories.want(NODE, now);
+                let mut missing = BTreeSet::new();
+    let mut present = BTreeSet::new();
+                let mut late = late.into_iter();
+                for round in 0.. {
+                    prop_assert!(round < 200, "ends");
+                    let now = now + PAGE_INTERVAL * round;
+                    let ask = |inventories: &mut Inventories| {
+                        inventories.request(NODE, now, limit, |after, limit| behind(&record, after, limit))
+                    };
+                    let Some(request) = ask(&mut inventories) else { break };
+                    let again = ask(&mut inventories);
+                    prop_assert_eq!(again.as_ref(), Some(&request), "repeated until it is answered");
+                    let listed = behind(&disk, request.after, limit as usize);
+                    let last = listed.len() < limit as usize;
+                    // Stored and recorded after the node has listed its disk.
+                    if let Some(n) = late.next() {
+                        disk.insert(n);
+                        record.insert(n);
+                    }
+                    let chunks = listed.into_iter().map(held).collect();
+                    let page = Page { run: request.run, chunks, last };
+                    let stale = Page { run: request.run - 1, chunks: vec![], last: true };
+                    prop_assert_eq!(inventories.page(NODE, stale, now), Ok(None));
+                    let later = now + Duration::from_secs(1);
+                    let number = page.run;
+                    let findings = inventories.page(NODE, page.clone(), later).expect("well formed").expect("expected");
+                    // Recording the findings was cancelled, so the node sends the page again.
+                    let unanswered = inventories.request(NODE, now, limit, |_, _| vec![]);
+                    prop_assert_eq!(unanswered.as_ref(), Some(&request));
+                    prop_assert_eq!(inventories.page(NODE, page, later), Ok(Some(findings.clone())));
+                    inventories.taken(NODE, number, findings.end, later);
+                    missing.extend(findings.missing.iter().map(|c| c.0[0]));
+                    present.extend(findings.present.iter().map(|held| held.chunk.0[0]));
+                    if findings.end.is_none() {
+                        break;
+                    }
                 }
-                let chunks = listed.into_iter().map(held).collect();
-                let page = Page { run: request.run, chunks, last };
-                let stale = Page { run: request.run - 1, chunks: vec![], last: true };
-                prop_assert_eq!(inventories.page(NODE, stale, now), Ok(None));
-                let later = now + Duration::from_secs(1);
-                let number = page.run;
-                let findings = inventories.page(NODE, page.clone(), later).expect("well formed").expect("expected");
-                // Recording the findings was cancelled, so the node sends the page again.
-                let unanswered = inventories.request(NODE, now, limit, |_, _| vec![]);
-                prop_assert_eq!(unanswered.as_ref(), Some(&request));
-                prop_assert_eq!(inventories.page(NODE, page, later), Ok(Some(findings.clone())));
-                inventories.taken(NODE, number, findings.end, later);
-                missing.extend(findings.missing.iter().map(|c| c.0[0]));
-                present.extend(findings.present.iter().map(|held| held.chunk.0[0]));
-                if findings.end.is_none() {
-                    break;
+                for n in &missing {
+                    prop_assert!(record_before.contains(n) && !disk_before.contains(n), "{n} is not lost");
                 }
-            }
-            for n in &missing {
-                prop_assert!(record_before.contains(n) && !disk_before.contains(n), "{n} is not lost");
-            }
-            for n in record_before.difference(&disk) {
-                prop_assert!(missing.contains(n), "{n} was lost");
-            }
-            for n in &disk_before {
-                prop_assert!(present.contains(n), "{n} was there");
+                for n in record_before.difference(&disk) {
+                    prop_assert!(missing.contains(n), "{n} was lost");
+                }
+                for n in &disk_before {
+                    prop_assert!(present.contains(n), "{n} was there");
+                }
             }
         }
-    }
 
     fn asked(inventories: &mut Inventories, now: Instant, recorded: &[ChunkId]) -> Option<Request> {
         inventories.request(NODE, now, 10, |_, _| recorded.to_vec())
@@ -441,17 +512,37 @@ mod tests {
     fn malformed_pages_are_refused() {
         let now = Instant::now();
         let h = |n| held(chunk(n));
-        for (chunks, last) in [(vec![h(2), h(1)], true), (vec![], false), (vec![h(7)], false)] {
+        for (chunks, last) in [
+            (vec![h(2), h(1)], true),
+            (vec![], false),
+            (vec![h(7)], false),
+        ] {
             let mut inventories = with_taken(0);
             inventories.want(NODE, now);
             let run = asked(&mut inventories, now, &[]).expect("due").run;
-            let first = Page { run, chunks: vec![h(7)], last: false };
-            let findings = inventories.page(NODE, first, now).expect("well formed").expect("expected");
+            let first = Page {
+                run,
+                chunks: vec![h(7)],
+                last: false,
+            };
+            let findings = inventories
+                .page(NODE, first, now)
+                .expect("well formed")
+                .expect("expected");
             assert_eq!(findings.end, Some(chunk(7)));
             inventories.taken(NODE, run, findings.end, now);
             let run = asked(&mut inventories, now, &[]).expect("under way").run;
-            assert!(inventories.page(NODE, Page { run, chunks, last }, now).is_err());
-            assert_eq!(asked(&mut inventories, now, &[]).expect("starts over").after, None);
+            assert!(
+                inventories
+                    .page(NODE, Page { run, chunks, last }, now)
+                    .is_err()
+            );
+            assert_eq!(
+                asked(&mut inventories, now, &[])
+                    .expect("starts over")
+                    .after,
+                None
+            );
         }
     }
 
@@ -464,7 +555,11 @@ mod tests {
         inventories.hasten(NODE, now);
         let request = asked(&mut inventories, now, &[]).expect("due");
         inventories.hasten(NODE, now);
-        assert_eq!(asked(&mut inventories, now, &[]), Some(request), "the one under way goes on");
+        assert_eq!(
+            asked(&mut inventories, now, &[]),
+            Some(request),
+            "the one under way goes on"
+        );
     }
 
     #[test]
@@ -474,7 +569,11 @@ mod tests {
         inventories.want(NODE, now);
         let run = asked(&mut inventories, now, &[chunk(1)]).expect("due").run;
         inventories.restart(NODE, now);
-        let page = Page { run, chunks: vec![], last: true };
+        let page = Page {
+            run,
+            chunks: vec![],
+            last: true,
+        };
         assert_eq!(inventories.page(NODE, page, now), Ok(None));
         assert!(asked(&mut inventories, now, &[]).is_some_and(|request| request.after.is_none()));
     }
@@ -490,15 +589,39 @@ mod tests {
         inventories.lost_disk(NODE);
         assert!(inventories.counts_losses(NODE));
         let search = asked(&mut inventories, now, &[chunk(1), chunk(2)]).expect("at once");
-        assert_eq!((search.after, search.names_only, search.limit), (None, true, 80));
-        let page = Page { run: search.run, chunks: vec![held(chunk(1)), held(chunk(3))], last: true };
-        let found = inventories.page(NODE, page, now).expect("well formed").expect("expected");
-        assert_eq!(found, Findings { missing: vec![chunk(2)], present: vec![], end: None });
+        assert_eq!(
+            (search.after, search.names_only, search.limit),
+            (None, true, 80)
+        );
+        let page = Page {
+            run: search.run,
+            chunks: vec![held(chunk(1)), held(chunk(3))],
+            last: true,
+        };
+        let found = inventories
+            .page(NODE, page, now)
+            .expect("well formed")
+            .expect("expected");
+        assert_eq!(
+            found,
+            Findings {
+                missing: vec![chunk(2)],
+                present: vec![],
+                end: None
+            }
+        );
         inventories.taken(NODE, search.run, None, now);
         assert!(!inventories.counts_losses(NODE));
         let next = asked(&mut inventories, now, &[]).expect("under way");
-        assert_eq!((next.after, next.names_only), (full.after, false), "not from the start");
-        assert_ne!(next.run, full.run, "an answer to the interrupted request is out of date");
+        assert_eq!(
+            (next.after, next.names_only),
+            (full.after, false),
+            "not from the start"
+        );
+        assert_ne!(
+            next.run, full.run,
+            "an answer to the interrupted request is out of date"
+        );
     }
 
     #[test]
@@ -507,15 +630,27 @@ mod tests {
         let mut inventories = Inventories::new(0);
         inventories.want(NODE, now);
         let search = asked(&mut inventories, now, &[chunk(1), chunk(2)]).expect("due");
-        assert!(search.names_only && inventories.is_under_way(NODE) && !inventories.counts_losses(NODE));
-        let page = Page { run: search.run, chunks: vec![held(chunk(2))], last: true };
-        let found = inventories.page(NODE, page, later).expect("well formed").expect("expected");
+        assert!(
+            search.names_only && inventories.is_under_way(NODE) && !inventories.counts_losses(NODE)
+        );
+        let page = Page {
+            run: search.run,
+            chunks: vec![held(chunk(2))],
+            last: true,
+        };
+        let found = inventories
+            .page(NODE, page, later)
+            .expect("well formed")
+            .expect("expected");
         assert_eq!(found.missing, [chunk(1)]);
         inventories.taken(NODE, search.run, None, later);
         let full = asked(&mut inventories, now, &[chunk(2)]).expect("it follows at once");
         assert_eq!((full.after, full.names_only), (None, false));
         inventories.taken(NODE, full.run, None, later);
-        assert!(asked(&mut inventories, later, &[]).is_some_and(|next| !next.names_only), "only the first one");
+        assert!(
+            asked(&mut inventories, later, &[]).is_some_and(|next| !next.names_only),
+            "only the first one"
+        );
     }
 
     #[test]
@@ -525,7 +660,11 @@ mod tests {
         inventories.want(NODE, now);
         let first = asked(&mut inventories, now, &[]).expect("due");
         inventories.repeat(NODE, now);
-        assert_eq!(asked(&mut inventories, now, &[]), Some(first.clone()), "it goes on");
+        assert_eq!(
+            asked(&mut inventories, now, &[]),
+            Some(first.clone()),
+            "it goes on"
+        );
         inventories.taken(NODE, first.run, None, later);
         let second = asked(&mut inventories, now, &[]).expect("due at once");
         inventories.taken(NODE, second.run, None, later);
@@ -536,9 +675,13 @@ mod tests {
     /// until its next regular heartbeat. Returns how many pages each node sent.
     fn pages_in_a_second(nodes: u32, is_stuck: impl Fn(u32) -> bool) -> Vec<u32> {
         let start = Instant::now();
-        let mut inventories = Inventories { taken: (0..nodes).map(NodeId).collect(), ..Inventories::new(0) };
+        let mut inventories = Inventories {
+            taken: (0..nodes).map(NodeId).collect(),
+            ..Inventories::new(0)
+        };
         (0..nodes).for_each(|node| inventories.want(NodeId(node), start));
-        let (mut pages, mut away) = (vec![0; nodes as usize], HashSet::new());
+        let mut pages = vec![0; nodes as usize];
+        let mut away = HashSet::new();
         for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
             for node in 0..nodes {
                 if away.contains(&node) {
@@ -572,7 +715,9 @@ mod tests {
         let mut inventories = Inventories::new(0);
         (0..60).for_each(|node| inventories.want(NodeId(node), start));
         let mut ask = |node, now| inventories.request(NodeId(node), now, 10, |_, _| vec![]);
-        let first: Vec<u32> = (0..60).filter(|node| ask(*node, start).is_some_and(|page| page.names_only)).collect();
+        let first: Vec<u32> = (0..60)
+            .filter(|node| ask(*node, start).is_some_and(|page| page.names_only))
+            .collect();
         assert_eq!(first, [0, 1, 2, 3, 4]);
         assert_eq!(ask(5, start), None);
         assert!(ask(5, start + NAMES_INTERVAL).is_some());
@@ -580,7 +725,9 @@ mod tests {
         let mut inventories = Inventories::new(0);
         inventories.want(NODE, start);
         for now in (0..50).map(|n| start + Duration::from_millis(20) * n) {
-            let page = asked(&mut inventories, now, &[]).filter(|page| page.names_only).expect("at once");
+            let page = asked(&mut inventories, now, &[])
+                .filter(|page| page.names_only)
+                .expect("at once");
             inventories.taken(NODE, page.run, Some(chunk(1)), now);
         }
     }

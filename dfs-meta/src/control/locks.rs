@@ -68,13 +68,22 @@ impl SessionLocks {
 
     /// A session sends its locks for the first time under this leader. Returns those that other sessions have taken:
     /// the client was cut off for so long that the previous leader had ended its session.
-    pub(super) fn claim(&mut self, session: SessionId, locks: Vec<(InodeId, Lock)>) -> Vec<(InodeId, Lock)> {
-        let refused = locks.into_iter().filter(|(ino, lock)| self.held.take(*ino, *lock).is_err()).collect();
-        let (own, others) =
-            std::mem::take(&mut self.given_up).into_iter().partition(|(_, l)| l.owner.session == session);
+    pub(super) fn claim(
+        &mut self,
+        session: SessionId,
+        locks: Vec<(InodeId, Lock)>,
+    ) -> Vec<(InodeId, Lock)> {
+        let refused = locks
+            .into_iter()
+            .filter(|(ino, lock)| self.held.take(*ino, *lock).is_err())
+            .collect();
+        let (own, others) = std::mem::take(&mut self.given_up)
+            .into_iter()
+            .partition(|(_, l)| l.owner.session == session);
         self.given_up = others;
         for (ino, lock) in own {
-            self.held.give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+            self.held
+                .give_up(ino, lock.class, lock.owner, lock.start, lock.end);
         }
         refused
     }
@@ -100,7 +109,8 @@ impl SessionLocks {
 
     /// Releases what the owner of `lock` holds in its range. `is_heard` tells whether its session has sent its set.
     pub(super) fn give_up(&mut self, ino: InodeId, lock: Lock, is_heard: bool) {
-        self.held.give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+        self.held
+            .give_up(ino, lock.class, lock.owner, lock.start, lock.end);
         if !is_heard && self.given_up.len() < LOCKS_MAX {
             self.given_up.push((ino, lock));
         }
@@ -122,8 +132,18 @@ mod tests {
     const FILE: InodeId = InodeId(7);
 
     fn lock(session: u64) -> Lock {
-        let owner = Owner { session: SessionId(session), number: 9 };
-        Lock { class: Class::Whole, owner, kind: Kind::Exclusive, start: 0, end: u64::MAX, pid: 1 }
+        let owner = Owner {
+            session: SessionId(session),
+            number: 9,
+        };
+        Lock {
+            class: Class::Whole,
+            owner,
+            kind: Kind::Exclusive,
+            start: 0,
+            end: u64::MAX,
+            pid: 1,
+        }
     }
 
     #[test]
@@ -131,8 +151,13 @@ mod tests {
         let releases = Releases::default();
         let mut waiting = std::pin::pin!(releases.next(FILE));
         assert!(!waiting.as_mut().enable());
-        (1..7).chain(8..99).for_each(|other| releases.of(InodeId(other)));
-        assert!(!waiting.as_mut().enable(), "woken by the locks of other files");
+        (1..7)
+            .chain(8..99)
+            .for_each(|other| releases.of(InodeId(other)));
+        assert!(
+            !waiting.as_mut().enable(),
+            "woken by the locks of other files"
+        );
         releases.of(FILE);
         assert!(waiting.as_mut().enable());
         let mut waiting = std::pin::pin!(releases.next(FILE));
@@ -145,7 +170,11 @@ mod tests {
     fn what_a_session_holds_is_claimed_once() {
         let mut locks = SessionLocks::default();
         assert_eq!(locks.claim(SessionId(1), vec![(FILE, lock(1))]), []);
-        assert_eq!(locks.claim(SessionId(2), vec![(FILE, lock(2))]), [(FILE, lock(2))], "somebody else has it");
+        assert_eq!(
+            locks.claim(SessionId(2), vec![(FILE, lock(2))]),
+            [(FILE, lock(2))],
+            "somebody else has it"
+        );
         assert_eq!(locks.conflict(FILE, &lock(2)), Some(lock(1)));
         assert!(locks.retain(|session| session == SessionId(2)));
         assert_eq!(locks.take(FILE, lock(2)), Ok(()));
@@ -156,9 +185,16 @@ mod tests {
         let mut locks = SessionLocks::default();
         locks.give_up(FILE, lock(1), false);
         locks.give_up(FILE, lock(2), false);
-        assert_eq!(locks.claim(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]), []);
+        assert_eq!(
+            locks.claim(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]),
+            []
+        );
         assert_eq!(locks.conflict(FILE, &lock(3)), None);
         assert_eq!(locks.conflict(InodeId(8), &lock(3)), Some(lock(1)));
-        assert_eq!(locks.given_up.len(), 1, "the other session has not been heard yet");
+        assert_eq!(
+            locks.given_up.len(),
+            1,
+            "the other session has not been heard yet"
+        );
     }
 }

@@ -49,7 +49,11 @@ pub(super) struct LostCopies {
 
 impl Default for LostCopies {
     fn default() -> Self {
-        Self { chunks: LruCache::new(CHUNKS_MAX), rest: Vec::new(), oldest_ns: 0 }
+        Self {
+            chunks: LruCache::new(CHUNKS_MAX),
+            rest: Vec::new(),
+            oldest_ns: 0,
+        }
     }
 }
 
@@ -58,9 +62,14 @@ impl LostCopies {
     /// of these are news.
     fn note(&mut self, state: &State, node: NodeId, chunks: &[ChunkId], now_ns: i64) -> usize {
         let mut news = 0;
-        for chunk in chunks.iter().filter(|id| !state.chunk(**id).is_some_and(Chunk::is_acknowledged)) {
-            let Lost { nodes, .. } =
-                self.chunks.get_or_insert_mut(*chunk, || Lost { nodes: Vec::new(), since_ns: now_ns });
+        for chunk in chunks
+            .iter()
+            .filter(|id| !state.chunk(**id).is_some_and(Chunk::is_acknowledged))
+        {
+            let Lost { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || Lost {
+                nodes: Vec::new(),
+                since_ns: now_ns,
+            });
             if !nodes.contains(&node) {
                 nodes.push(node);
                 news += 1;
@@ -96,10 +105,19 @@ impl LostCopies {
             self.oldest_ns = state.oldest_pending_ns().unwrap_or(now_ns);
         }
         let mut published = Vec::new();
-        for id in self.rest.split_off(self.rest.len().saturating_sub(COMPARED_MAX)) {
-            let Some(lost) = self.chunks.peek(&id) else { continue };
+        for id in self
+            .rest
+            .split_off(self.rest.len().saturating_sub(COMPARED_MAX))
+        {
+            let Some(lost) = self.chunks.peek(&id) else {
+                continue;
+            };
             if let Some(chunk) = state.chunk(id).filter(|chunk| chunk.is_acknowledged()) {
-                let recorded = lost.nodes.iter().copied().filter(|node| chunk.replicas.contains(node));
+                let recorded = lost
+                    .nodes
+                    .iter()
+                    .copied()
+                    .filter(|node| chunk.replicas.contains(node));
                 published.push((id, recorded.collect()));
             } else if lost.since_ns < self.oldest_ns {
                 self.chunks.pop(&id);
@@ -114,18 +132,27 @@ impl Handle {
     /// news.
     pub(super) fn note_lost(&self, soft: &mut Soft, node: NodeId, chunks: &[ChunkId]) -> usize {
         let now_ns = self.inner.raft.now_ns();
-        self.inner.raft.peek(|state| soft.lost.note(state, node, chunks, now_ns))
+        self.inner
+            .raft
+            .peek(|state| soft.lost.note(state, node, chunks, now_ns))
     }
 
     /// The nodes that have lost their copies of `chunks`, for each chunk of which one has.
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn lost_among(&self, chunks: impl Iterator<Item = ChunkId>) -> Result<HashMap<ChunkId, Vec<NodeId>>, RpcError> {
+    pub fn lost_among(
+        &self,
+        chunks: impl Iterator<Item = ChunkId>,
+    ) -> Result<HashMap<ChunkId, Vec<NodeId>>, RpcError> {
         self.lead(|soft, _| {
             let known = &soft.lost.chunks;
             let find = |id: ChunkId| Some((id, known.peek(&id)?.nodes.clone()));
-            if known.is_empty() { HashMap::new() } else { chunks.filter_map(find).collect() }
+            if known.is_empty() {
+                HashMap::new()
+            } else {
+                chunks.filter_map(find).collect()
+            }
         })
     }
 
@@ -138,7 +165,12 @@ impl Handle {
         self.lead(|soft, now| {
             for (chunk, nodes) in lost {
                 for node in nodes {
-                    soft.checks.report(*node, *chunk, "it was lost before its file was published", now);
+                    soft.checks.report(
+                        *node,
+                        *chunk,
+                        "it was lost before its file was published",
+                        now,
+                    );
                 }
             }
         })
@@ -147,15 +179,30 @@ impl Handle {
     /// Removes lost copies from the record that a publication has listed since.
     pub(super) async fn drop_lost(&self) -> Result<(), RpcError> {
         let now_ns = self.inner.raft.now_ns();
-        let published = self.lead(|soft, _| self.inner.raft.peek(|state| soft.lost.published(state, now_ns)))?;
+        let published = self.lead(|soft, _| {
+            self.inner
+                .raft
+                .peek(|state| soft.lost.published(state, now_ns))
+        })?;
         let mut by_node: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         for (id, nodes) in &published {
-            nodes.iter().for_each(|node| by_node.entry(*node).or_default().push(*id));
+            nodes
+                .iter()
+                .for_each(|node| by_node.entry(*node).or_default().push(*id));
         }
         for (node, chunks) in by_node {
-            self.lose(node, chunks, "they were lost before their file was published").await?;
+            self.lose(
+                node,
+                chunks,
+                "they were lost before their file was published",
+            )
+            .await?;
         }
-        self.lead(|soft, _| published.iter().for_each(|(id, _)| drop(soft.lost.chunks.pop(id))))
+        self.lead(|soft, _| {
+            published
+                .iter()
+                .for_each(|(id, _)| drop(soft.lost.chunks.pop(id)))
+        })
     }
 }
 
@@ -167,23 +214,34 @@ mod tests {
 
     #[test]
     fn losses_that_no_file_needs_are_forgotten_some_at_a_time() {
-        let (mut lost, state) = (LostCopies::default(), State::default());
-        let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64).map(|n| ChunkId::derive(FileId([1; 16]), n, 0)).collect();
+        let mut lost = LostCopies::default();
+        let state = State::default();
+        let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64)
+            .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
+            .collect();
         assert_eq!(lost.note(&state, NodeId(1), &ids, 5), ids.len());
         let left = |lost: &mut LostCopies, now_ns| {
             assert_eq!(lost.published(&state, now_ns), []);
             lost.chunks.len()
         };
-        assert_eq!([6; 3].map(|now_ns| left(&mut lost, now_ns)), [COMPARED_MAX + 1, 1, 0]);
+        assert_eq!(
+            [6; 3].map(|now_ns| left(&mut lost, now_ns)),
+            [COMPARED_MAX + 1, 1, 0]
+        );
     }
 
     #[test]
     fn a_chunk_without_lost_copies_is_forgotten() {
-        let (mut lost, state, id) = (LostCopies::default(), State::default(), ChunkId([1; 32]));
+        let mut lost = LostCopies::default();
+        let state = State::default();
+        let id = ChunkId([1; 32]);
         lost.note(&state, NodeId(1), &[id], 5);
         lost.note(&state, NodeId(2), &[id], 5);
         lost.is_back(NodeId(1), id);
-        assert_eq!(lost.chunks.peek(&id).map(|lost| &lost.nodes[..]), Some(&[NodeId(2)][..]));
+        assert_eq!(
+            lost.chunks.peek(&id).map(|lost| &lost.nodes[..]),
+            Some(&[NodeId(2)][..])
+        );
         lost.forget_node(NodeId(2));
         assert!(lost.chunks.is_empty());
         lost.note(&state, NodeId(1), &[id], 5);

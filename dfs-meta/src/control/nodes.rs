@@ -79,7 +79,12 @@ impl Handle {
     /// No node or several nodes have that name; a node that answers is to be removed with the last copies of chunks;
     /// the refusals of the state machine; the errors of [`crate::raft::Handle::read`] and
     /// [`crate::raft::Handle::propose`].
-    pub async fn change_node(&self, name: &str, verb: Verb, dry_run: bool) -> Result<Outlook, RpcError> {
+    pub async fn change_node(
+        &self,
+        name: &str,
+        verb: Verb,
+        dry_run: bool,
+    ) -> Result<Outlook, RpcError> {
         let state = self.inner.raft.read(State::clone).await?;
         let node = find(&state, name)?.clone();
         if matches!(verb, Verb::Remove { .. }) && !dry_run && state.is_recounting() {
@@ -93,28 +98,45 @@ impl Handle {
         let candidates = self.lead(|soft, now| soft.candidates(state.nodes(), window, now))?;
         let reserve = self.settings().reserve_bytes;
         // Visits every chunk of the node, and perhaps every file, if there is time.
-        let look = move || outlook(&state, node, verb, &candidates, reserve, (CHUNKS_TIME, FILES_TIME));
+        let look = move || {
+            outlook(
+                &state,
+                node,
+                verb,
+                &candidates,
+                reserve,
+                (CHUNKS_TIME, FILES_TIME),
+            )
+        };
         let looked = tokio::task::spawn_blocking(look).await;
-        let mut outlook =
-            looked.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot look: {error}")))?;
-        if matches!(verb, Verb::Remove { .. }) && outlook.obstacles.is_empty() && outlook.node.health != Health::Dead {
+        let mut outlook = looked
+            .map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot look: {error}")))?;
+        if matches!(verb, Verb::Remove { .. })
+            && outlook.obstacles.is_empty()
+            && outlook.node.health != Health::Dead
+        {
             let id = outlook.node.id;
             // Once a drain is complete, no such chunks come to the node any more.
-            let is_known =
-                outlook.node.admin != Admin::Draining || self.lead(|soft, now| soft.inventories.is_known(id, now))?;
+            let is_known = outlook.node.admin != Admin::Draining
+                || self.lead(|soft, now| soft.inventories.is_known(id, now))?;
             let written = self.rests(&outlook.node)?.chunks;
             if !is_known {
                 let why = "it has not listed its chunks since it or the metadata leader started";
-                outlook.obstacles.push(format!("is not drained yet: {why}; try again in some minutes"));
+                outlook.obstacles.push(format!(
+                    "is not drained yet: {why}; try again in some minutes"
+                ));
             } else if written > 0 {
                 let of = "part of files that are being written: wait until these are closed";
-                outlook.obstacles.push(format!("is not drained yet: {written} chunks on it are {of}"));
+                outlook.obstacles.push(format!(
+                    "is not drained yet: {written} chunks on it are {of}"
+                ));
             }
         }
         if matches!(verb, Verb::Remove { lose: true }) {
             self.check_loss(&outlook)?;
         }
-        let is_refused = matches!(verb, Verb::Remove { lose: false }) && !outlook.obstacles.is_empty();
+        let is_refused =
+            matches!(verb, Verb::Remove { lose: false }) && !outlook.obstacles.is_empty();
         if dry_run || is_refused {
             return Ok(outlook);
         }
@@ -134,9 +156,14 @@ impl Handle {
     /// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
     /// accepted them, and a request does not tell what was seen.
     fn check_loss(&self, outlook: &Outlook) -> Result<(), RpcError> {
-        let (Node { id, name, .. }, lost) = (&outlook.node, outlook.impact.lost.chunks);
+        let Node { id, name, .. } = &outlook.node;
+        let lost = outlook.impact.lost.chunks;
         // Not taken from the outlook, which may be seconds old.
-        let is_alive = self.inner.raft.peek(|state| state.node(*id).is_some_and(|node| node.health == Health::Alive));
+        let is_alive = self.inner.raft.peek(|state| {
+            state
+                .node(*id)
+                .is_some_and(|node| node.health == Health::Alive)
+        });
         if lost == 0 || !(is_alive || self.lead(|soft, now| soft.detector.is_beating(*id, now))?) {
             return Ok(());
         }
@@ -155,12 +182,21 @@ impl Handle {
     /// This node does not lead.
     pub fn rests(&self, node: &Node) -> Result<Figure, RpcError> {
         let is_emptied = node.is_leaving() && node.health != Health::Dead;
-        let written: Vec<FileId> =
-            if is_emptied { self.lead(|soft, _| soft.unknown.files_on(node.id).collect())? } else { Vec::new() };
+        let written: Vec<FileId> = if is_emptied {
+            self.lead(|soft, _| soft.unknown.files_on(node.id).collect())?
+        } else {
+            Vec::new()
+        };
         Ok(self.inner.raft.peek(|state| {
             let Figure { chunks, bytes } = state.rests(node.id);
-            let written = written.iter().filter(|file| state.pending(**file).is_some()).count() as u64;
-            Figure { chunks: chunks + written, bytes: bytes + written * u64::from(state.settings().chunk_size) }
+            let written = written
+                .iter()
+                .filter(|file| state.pending(**file).is_some())
+                .count() as u64;
+            Figure {
+                chunks: chunks + written,
+                bytes: bytes + written * u64::from(state.settings().chunk_size),
+            }
         }))
     }
 
@@ -168,26 +204,44 @@ impl Handle {
     pub(super) async fn end_decisions(&self) -> Result<(), RpcError> {
         let now_ns = self.inner.raft.now_ns();
         // Uploads to placements made before the drain may still be in progress.
-        let valid_ns = i64::try_from(self.settings().placement_valid.as_nanos()).unwrap_or(i64::MAX);
+        let valid_ns =
+            i64::try_from(self.settings().placement_valid.as_nanos()).unwrap_or(i64::MAX);
         let due: Vec<(Node, Action)> = self.inner.raft.peek(|state| {
             let due = |node: &Node| match node.admin {
                 Admin::Draining => {
                     let is_counted = node.state() == NodeState::Draining && !state.is_recounting();
                     let is_done = is_counted && state.rests(node.id) == Figure::default();
-                    (is_done && node.since_ns.saturating_add(valid_ns) <= now_ns).then_some(Action::FinishDrain)
+                    (is_done && node.since_ns.saturating_add(valid_ns) <= now_ns)
+                        .then_some(Action::FinishDrain)
                 }
-                Admin::Maintenance { until_ns } if until_ns <= now_ns => Some(Action::EndMaintenance { expired: true }),
-                Admin::Maintenance { .. } | Admin::InService | Admin::Drained | Admin::Decommissioned => None,
+                Admin::Maintenance { until_ns } if until_ns <= now_ns => {
+                    Some(Action::EndMaintenance { expired: true })
+                }
+                Admin::Maintenance { .. }
+                | Admin::InService
+                | Admin::Drained
+                | Admin::Decommissioned => None,
             };
-            state.nodes().filter_map(|node| Some((node.clone(), due(node)?))).collect()
+            state
+                .nodes()
+                .filter_map(|node| Some((node.clone(), due(node)?)))
+                .collect()
         });
         for (node, action) in due {
             // Chunks of files that are being written are known only from its inventory.
             let is_known = |id| self.lead(|soft, now| soft.inventories.is_known(id, now));
-            if action == Action::FinishDrain && (!is_known(node.id)? || self.rests(&node)? != Figure::default()) {
+            if action == Action::FinishDrain
+                && (!is_known(node.id)? || self.rests(&node)? != Figure::default())
+            {
                 continue;
             }
-            match self.apply(Command::Administer { node: node.id, action }).await {
+            match self
+                .apply(Command::Administer {
+                    node: node.id,
+                    action,
+                })
+                .await
+            {
                 Ok(_) => {
                     tracing::info!(node = %node.id, ?action, "an administrator's change of a storage node is complete")
                 }
@@ -206,7 +260,9 @@ fn action(verb: Verb, now_ns: i64) -> Action {
         Verb::Undrain => Action::Undrain,
         Verb::Maintenance(time) => {
             let span_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-            Action::StartMaintenance { until_ns: now_ns.saturating_add(span_ns) }
+            Action::StartMaintenance {
+                until_ns: now_ns.saturating_add(span_ns),
+            }
         }
         Verb::EndMaintenance => Action::EndMaintenance { expired: false },
         Verb::Remove { lose } => Action::Remove { lose },
@@ -215,12 +271,18 @@ fn action(verb: Verb, now_ns: i64) -> Action {
 
 /// Finds a member by name, or else by number.
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
-    let named: Vec<&Node> = state.nodes().filter(|node| node.is_member() && node.name == name).collect();
+    let named: Vec<&Node> = state
+        .nodes()
+        .filter(|node| node.is_member() && node.name == name)
+        .collect();
     match named[..] {
         [node] => return Ok(node),
         [] => {}
         _ => {
-            let which: Vec<_> = named.iter().map(|node| format!("{} ({})", node.id, node.state())).collect();
+            let which: Vec<_> = named
+                .iter()
+                .map(|node| format!("{} ({})", node.id, node.state()))
+                .collect();
             let message = format!(
                 "{} storage nodes are named {name}: numbers {}; name one by its number",
                 named.len(),
@@ -229,7 +291,10 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
             return Err(RpcError::new(ErrorCode::InvalidArgument, message));
         }
     }
-    let numbered = name.parse().ok().and_then(|number| state.node(NodeId(number)));
+    let numbered = name
+        .parse()
+        .ok()
+        .and_then(|number| state.node(NodeId(number)));
     let is_member = numbered.is_some_and(Node::is_member);
     // A command that is repeated after the node of this name was removed must not hit the one with this number.
     let was_removed = state.nodes().any(|node| node.name == name);
@@ -237,15 +302,26 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
         Some(node) if is_member && !was_removed => return Ok(node),
         None if !was_removed => {}
         other => {
-            let other = other.filter(|_| is_member).map(|node| format!("; node number {name} is named {}", node.name));
-            let message =
-                format!("storage node {name} was removed from the cluster already{}", other.unwrap_or_default());
+            let other = other
+                .filter(|_| is_member)
+                .map(|node| format!("; node number {name} is named {}", node.name));
+            let message = format!(
+                "storage node {name} was removed from the cluster already{}",
+                other.unwrap_or_default()
+            );
             return Err(RpcError::new(ErrorCode::NotPermitted, message));
         }
     }
-    let mut known: Vec<&str> = state.nodes().filter(|node| node.is_member()).map(|node| node.name.as_str()).collect();
+    let mut known: Vec<&str> = state
+        .nodes()
+        .filter(|node| node.is_member())
+        .map(|node| node.name.as_str())
+        .collect();
     known.sort_unstable();
-    let message = format!("no storage node is named {name}; there are {}", known.join(", "));
+    let message = format!(
+        "no storage node is named {name}; there are {}",
+        known.join(", ")
+    );
     Err(RpcError::new(ErrorCode::NotFound, message))
 }
 
@@ -264,7 +340,9 @@ struct Seen {
 }
 
 fn look_at_chunks(state: &State, node: &Node, time: Duration) -> Seen {
-    let (mut lost, mut endangered, mut unsure) = (BTreeSet::new(), BTreeSet::new(), 0);
+    let mut lost = BTreeSet::new();
+    let mut endangered = BTreeSet::new();
+    let mut unsure = 0;
     let mut patience = Patience::new(time);
     let mut impact = state.impact(node.id, || patience.go_on(), &mut |chunk, is_lost| {
         let chunks = if is_lost { &mut lost } else { &mut endangered };
@@ -278,13 +356,22 @@ fn look_at_chunks(state: &State, node: &Node, time: Duration) -> Seen {
         // These figures are known without a search. They are exact if no node is silent, and decide about a removal.
         let known = state.removal_impact(node);
         let more = |a: Figure, b: Figure| if a.chunks > b.chunks { a } else { b };
-        impact.holds = Figure { chunks: node.chunk_count, bytes: node.chunk_bytes };
+        impact.holds = Figure {
+            chunks: node.chunk_count,
+            bytes: node.chunk_bytes,
+        };
         impact.lost = more(impact.lost, known.lost);
         impact.endangered = more(impact.endangered, known.endangered);
         impact.spare = more(impact.spare, known.spare);
         impact.to_copy = more(impact.to_copy, known.to_copy);
     }
-    Seen { impact, lost, endangered, unsure, is_partial }
+    Seen {
+        impact,
+        lost,
+        endangered,
+        unsure,
+        is_partial,
+    }
 }
 
 /// `times` limits the search among the chunks of the node, and then that among all files.
@@ -296,15 +383,34 @@ fn outlook(
     reserve: u64,
     times: (Duration, Duration),
 ) -> Outlook {
-    let Seen { impact, lost, endangered, unsure, is_partial } = look_at_chunks(state, &node, times.0);
-    let targets = || candidates.iter().filter(|c| c.state == NodeState::Alive && c.id != node.id);
-    let room = |c: &Candidate| c.capacity_bytes.saturating_sub(c.used_bytes).saturating_sub(reserve);
-    let (room_bytes, targets) = (targets().map(room).fold(0, u64::saturating_add), targets().count());
+    let Seen {
+        impact,
+        lost,
+        endangered,
+        unsure,
+        is_partial,
+    } = look_at_chunks(state, &node, times.0);
+    let targets = || {
+        candidates
+            .iter()
+            .filter(|c| c.state == NodeState::Alive && c.id != node.id)
+    };
+    let room = |c: &Candidate| {
+        c.capacity_bytes
+            .saturating_sub(c.used_bytes)
+            .saturating_sub(reserve)
+    };
+    let room_bytes = targets().map(room).fold(0, u64::saturating_add);
+    let targets = targets().count();
     let obstacles = match verb {
         Verb::Drain => drain_obstacles(state, &impact, room_bytes, targets),
         Verb::Remove { .. } => {
             let unseen = (is_partial && state.has_silent_nodes()).then(|| unseen_obstacle(state));
-            state.removal_obstacle(&node, &impact).into_iter().chain(unseen).collect()
+            state
+                .removal_obstacle(&node, &impact)
+                .into_iter()
+                .chain(unseen)
+                .collect()
         }
         Verb::Undrain | Verb::Maintenance(_) | Verb::EndMaintenance => Vec::new(),
     };
@@ -312,14 +418,23 @@ fn outlook(
         Verb::Undrain | Verb::EndMaintenance => Vec::new(),
         Verb::Drain | Verb::Maintenance(_) | Verb::Remove { .. } => {
             let settings = state.settings();
-            let writes = write_warning(settings.replication as usize, settings.write_quorum as usize, targets);
-            writes.into_iter().chain((unsure > 0).then(|| silence_warning(state, unsure))).collect()
+            let writes = write_warning(
+                settings.replication as usize,
+                settings.write_quorum as usize,
+                targets,
+            );
+            writes
+                .into_iter()
+                .chain((unsure > 0).then(|| silence_warning(state, unsure)))
+                .collect()
         }
     };
     let mut patience = Patience::new(times.1);
     let (lost_files, lost_paths) = paths_of(state, &lost, LOST_MAX, &mut patience);
-    let (endangered_files, endangered_paths) = paths_of(state, &endangered, ENDANGERED_MAX, &mut patience);
-    let more_files = is_partial || patience.is_over() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
+    let (endangered_files, endangered_paths) =
+        paths_of(state, &endangered, ENDANGERED_MAX, &mut patience);
+    let more_files =
+        is_partial || patience.is_over() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
     let done = false;
     Outlook {
         node,
@@ -340,7 +455,10 @@ fn outlook(
 
 /// Warns of chunks whose only other copies are on silent nodes.
 fn silence_warning(state: &State, chunks: u64) -> String {
-    format!("{chunks} chunks on it have other copies only on nodes that do not answer now ({})", silent_nodes(state))
+    format!(
+        "{chunks} chunks on it have other copies only on nodes that do not answer now ({})",
+        silent_nodes(state)
+    )
 }
 
 /// Without a search, copies on silent nodes cannot be told from others.
@@ -353,13 +471,20 @@ fn unseen_obstacle(state: &State) -> String {
 }
 
 fn silent_nodes(state: &State) -> String {
-    let silent = state.nodes().filter(|node| node.health == Health::Suspect).map(|node| node.name.as_str());
+    let silent = state
+        .nodes()
+        .filter(|node| node.health == Health::Suspect)
+        .map(|node| node.name.as_str());
     silent.collect::<Vec<_>>().join(", ")
 }
 
 /// Warns if writes will suffer with only `left` other nodes.
 fn write_warning(replication: usize, write_quorum: usize, left: usize) -> Option<String> {
-    let nodes = if left == 1 { "1 other node is".to_owned() } else { format!("{left} other nodes are") };
+    let nodes = if left == 1 {
+        "1 other node is".to_owned()
+    } else {
+        format!("{left} other nodes are")
+    };
     if left < write_quorum {
         return Some(format!(
             "{nodes} alive and in service: writes are refused without it, since {write_quorum} copies must be durable"
@@ -381,18 +506,26 @@ fn drain_obstacles(state: &State, impact: &Impact, room_bytes: u64, targets: usi
     }
     if impact.to_copy.bytes > room_bytes {
         let lacks = impact.to_copy.bytes - room_bytes;
-        obstacles.push(format!("the other nodes have {room_bytes} bytes of room, {lacks} fewer than its copies need"));
+        obstacles.push(format!(
+            "the other nodes have {room_bytes} bytes of room, {lacks} fewer than its copies need"
+        ));
     }
     obstacles
 }
 
 /// How many files contain one of `chunks`, and the paths of some of them, sorted. Visits every version, if there is
 /// time.
-fn paths_of(state: &State, chunks: &BTreeSet<ChunkId>, most: usize, patience: &mut Patience) -> (u64, Vec<Arc<[u8]>>) {
+fn paths_of(
+    state: &State,
+    chunks: &BTreeSet<ChunkId>,
+    most: usize,
+    patience: &mut Patience,
+) -> (u64, Vec<Arc<[u8]>>) {
     if chunks.is_empty() {
         return (0, Vec::new());
     }
-    let (mut files, mut paths) = (0, Vec::new());
+    let mut files = 0;
+    let mut paths = Vec::new();
     for id in state.versions_with(chunks, || patience.go_on()) {
         files += 1;
         if paths.len() < most {
@@ -415,8 +548,14 @@ mod tests {
     fn state() -> State {
         let mut state = State::default();
         let file_id = FileId([7; 16]);
-        let settings = Settings { chunk_size: 100, ..Settings::default() };
-        let mut commands = vec![Command::InitCluster { cluster_id: ClusterId([1; 16]), settings }];
+        let settings = Settings {
+            chunk_size: 100,
+            ..Settings::default()
+        };
+        let mut commands = vec![Command::InitCluster {
+            cluster_id: ClusterId([1; 16]),
+            settings,
+        }];
         commands.extend((1..=4).map(|n| Command::RegisterNode {
             uuid: Uuid([n; 16]),
             name: format!("storage-{n}"),
@@ -425,28 +564,68 @@ mod tests {
             capacity_bytes: 1000,
             incarnation: 1,
         }));
-        commands.push(Command::OpenSession { client_id: Uuid([1; 16]), description: String::new() });
+        commands.push(Command::OpenSession {
+            client_id: Uuid([1; 16]),
+            description: String::new(),
+        });
         let parent = InodeId::ROOT;
-        let (name, mode, uid, gid, exclusive) = (b"f\xfc".to_vec(), 0o644, 0, 0, true);
+        let name = b"f\xfc".to_vec();
+        let mode = 0o644;
+        let uid = 0;
+        let gid = 0;
+        let exclusive = true;
         let replicas = [1, 2, 3].map(NodeId).into_iter().collect();
-        let chunk = CommittedChunk { chunk: ChunkId([9; 32]), length: 100, sha256: [9; 32], replicas, slots: 1 };
+        let chunk = CommittedChunk {
+            chunk: ChunkId([9; 32]),
+            length: 100,
+            sha256: [9; 32],
+            replicas,
+            slots: 1,
+        };
         let ops = [
-            Op::Create { parent, name, mode, uid, gid, exclusive, file_id },
-            Op::CommitFile { file_id, size: 100, chunks: vec![chunk], set: SetAttr::default(), done: true },
+            Op::Create {
+                parent,
+                name,
+                mode,
+                uid,
+                gid,
+                exclusive,
+                file_id,
+            },
+            Op::CommitFile {
+                file_id,
+                size: 100,
+                chunks: vec![chunk],
+                set: SetAttr::default(),
+                done: true,
+            },
         ];
-        let mutate = |(op, seq)| Command::Mutate { session: SessionId(1), seq, acked: 0, op };
+        let mutate = |(op, seq)| Command::Mutate {
+            session: SessionId(1),
+            seq,
+            acked: 0,
+            op,
+        };
         commands.extend(ops.into_iter().zip(1..).map(mutate));
         apply(&mut state, commands);
         state
     }
 
     fn apply(state: &mut State, commands: Vec<Command>) {
-        let outcomes = state.apply(&Batch { now_ns: 1, entropy: 0, commands });
+        let outcomes = state.apply(&Batch {
+            now_ns: 1,
+            entropy: 0,
+            commands,
+        });
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     }
 
     fn suspect(node: u32) -> Command {
-        Command::SetNodeHealth { node: NodeId(node), health: Health::Suspect, from: Health::Alive }
+        Command::SetNodeHealth {
+            node: NodeId(node),
+            health: Health::Suspect,
+            from: Health::Alive,
+        }
     }
 
     #[test]
@@ -454,24 +633,55 @@ mod tests {
         let mut state = state();
         let look = |state: &State, time| {
             let node = state.node(NodeId(1)).cloned().expect("registered");
-            outlook(state, node, Verb::Remove { lose: false }, &[], 0, (time, time))
+            outlook(
+                state,
+                node,
+                Verb::Remove { lose: false },
+                &[],
+                0,
+                (time, time),
+            )
         };
         let full = look(&state, Duration::from_secs(3600));
         assert!(!full.is_partial && !full.more_files);
-        assert_eq!((full.impact.holds.chunks, full.impact.under_replicated.chunks), (1, 1));
+        assert_eq!(
+            (
+                full.impact.holds.chunks,
+                full.impact.under_replicated.chunks
+            ),
+            (1, 1)
+        );
         let partial = look(&state, Duration::ZERO);
         assert!(partial.is_partial && partial.more_files);
-        assert_eq!((partial.impact.holds.chunks, partial.impact.under_replicated.chunks), (1, 0));
+        assert_eq!(
+            (
+                partial.impact.holds.chunks,
+                partial.impact.under_replicated.chunks
+            ),
+            (1, 0)
+        );
         assert_eq!(partial.obstacles, ["is in service: drain it first"]);
 
         apply(&mut state, vec![suspect(2), suspect(3)]);
         let full = look(&state, Duration::from_secs(3600));
         assert_eq!((full.impact.lost.chunks, full.lost_files), (1, 1));
-        assert_eq!(full.lost_paths, [Arc::from(&b"/f\xfc"[..])], "a path is the bytes that programs passed");
-        assert!(full.warnings.iter().any(|text| text.starts_with("1 chunks on it")), "{:?}", full.warnings);
+        assert_eq!(
+            full.lost_paths,
+            [Arc::from(&b"/f\xfc"[..])],
+            "a path is the bytes that programs passed"
+        );
+        assert!(
+            full.warnings
+                .iter()
+                .any(|text| text.starts_with("1 chunks on it")),
+            "{:?}",
+            full.warnings
+        );
         let obstacles = look(&state, Duration::ZERO).obstacles;
         assert!(
-            obstacles.iter().any(|text| text.contains("do not answer now (storage-2, storage-3)")),
+            obstacles
+                .iter()
+                .any(|text| text.contains("do not answer now (storage-2, storage-3)")),
             "{obstacles:?}"
         );
     }
@@ -490,11 +700,21 @@ mod tests {
         apply(&mut state, vec![register]);
         assert_eq!(find(&state, "2").map(|node| node.id), Ok(NodeId(5)));
         assert_eq!(find(&state, "3").map(|node| node.id), Ok(NodeId(3)));
-        apply(&mut state, vec![Command::Administer { node: NodeId(5), action: Action::Remove { lose: true } }]);
+        apply(
+            &mut state,
+            vec![Command::Administer {
+                node: NodeId(5),
+                action: Action::Remove { lose: true },
+            }],
+        );
         for again in ["2", "5"] {
             let error = find(&state, again).expect_err("it was removed");
             assert_eq!(error.code, ErrorCode::NotPermitted, "{error}");
-            assert_eq!(error.message.contains("node number 2 is named storage-2"), again == "2", "{error}");
+            assert_eq!(
+                error.message.contains("node number 2 is named storage-2"),
+                again == "2",
+                "{error}"
+            );
         }
     }
 

@@ -20,7 +20,11 @@ pub(crate) struct Patience {
 
 impl Patience {
     pub(crate) fn new(time: Duration) -> Self {
-        Self { end: Instant::now() + time, steps: 0, is_over: false }
+        Self {
+            end: Instant::now() + time,
+            steps: 0,
+            is_over: false,
+        }
     }
 
     /// Whether there is time to look at another record.

@@ -58,14 +58,20 @@ impl Candidate {
     /// that is far too high for small files, and the node itself refuses what does not fit.
     #[must_use]
     pub fn has_room(&self, bytes: u64, reserve: u64) -> bool {
-        self.capacity_bytes.saturating_sub(self.used_bytes).saturating_sub(reserve) >= bytes
+        self.capacity_bytes
+            .saturating_sub(self.used_bytes)
+            .saturating_sub(reserve)
+            >= bytes
     }
 }
 
 /// Finds a candidate by number. `candidates` must be sorted by number.
 #[must_use]
 pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
-    candidates.binary_search_by_key(&id, |candidate| candidate.id).ok().map(|at| &candidates[at])
+    candidates
+        .binary_search_by_key(&id, |candidate| candidate.id)
+        .ok()
+        .map(|at| &candidates[at])
 }
 
 /// How good a candidate is for the next copy; the smallest score wins. The order of the fields is the policy.
@@ -132,10 +138,24 @@ pub fn place<R: Rng>(
     for _ in 0..count {
         let mut chosen: Vec<usize> = Vec::with_capacity(rules.replication);
         while chosen.len() < rules.replication {
-            let local = if chosen.is_empty() { rules.local_host } else { "" };
-            let best = eligible.iter().copied().filter(|i| !chosen.contains(i)).min_by_key(|i| {
-                score(&candidates[*i], chosen.iter().map(|c| &candidates[*c]), false, local, rng.random())
-            });
+            let local = if chosen.is_empty() {
+                rules.local_host
+            } else {
+                ""
+            };
+            let best = eligible
+                .iter()
+                .copied()
+                .filter(|i| !chosen.contains(i))
+                .min_by_key(|i| {
+                    score(
+                        &candidates[*i],
+                        chosen.iter().map(|c| &candidates[*c]),
+                        false,
+                        local,
+                        rng.random(),
+                    )
+                });
             let Some(best) = best else { break };
             chosen.push(best);
         }
@@ -165,8 +185,14 @@ pub fn target<'a, R: Rng>(
     ready: &dyn Fn(NodeId) -> Ready,
     rng: &mut R,
 ) -> Option<(&'a Candidate, Ready)> {
-    let (having, others): (Vec<&Candidate>, Vec<&Candidate>) = candidates.iter().partition(|c| holders.contains(&c.id));
-    let living = || having.iter().copied().filter(|h| h.state != NodeState::Dead && !h.leaving);
+    let (having, others): (Vec<&Candidate>, Vec<&Candidate>) =
+        candidates.iter().partition(|c| holders.contains(&c.id));
+    let living = || {
+        having
+            .iter()
+            .copied()
+            .filter(|h| h.state != NodeState::Dead && !h.leaving)
+    };
     others
         .into_iter()
         .filter(|c| c.state == NodeState::Alive && c.has_room(bytes, reserve))
@@ -192,7 +218,9 @@ fn score<'a>(
         recently_failed: candidate.recently_failed,
         fill: u64::try_from(fill).unwrap_or(u64::MAX),
         // A stream counts as 1 MiB of outstanding bytes.
-        load: candidate.outstanding_bytes.saturating_add(u64::from(candidate.active_streams) << 20),
+        load: candidate
+            .outstanding_bytes
+            .saturating_add(u64::from(candidate.active_streams) << 20),
         tie,
     }
 }
@@ -211,7 +239,9 @@ fn eligible(candidates: &[Candidate], rules: Rules<'_>) -> Result<Vec<usize>, Rp
             ),
         ));
     }
-    let usable: Vec<usize> = (0..candidates.len()).filter(|i| live(&candidates[*i]) && fits(&candidates[*i])).collect();
+    let usable: Vec<usize> = (0..candidates.len())
+        .filter(|i| live(&candidates[*i]) && fits(&candidates[*i]))
+        .collect();
     if usable.len() < rules.write_quorum {
         return Err(RpcError::new(
             ErrorCode::NoSpace,
@@ -223,8 +253,16 @@ fn eligible(candidates: &[Candidate], rules: Rules<'_>) -> Result<Vec<usize>, Rp
             ),
         ));
     }
-    let wanted: Vec<usize> = usable.iter().copied().filter(|i| !rules.avoid.contains(&candidates[*i].id)).collect();
-    Ok(if wanted.len() < rules.write_quorum { usable } else { wanted })
+    let wanted: Vec<usize> = usable
+        .iter()
+        .copied()
+        .filter(|i| !rules.avoid.contains(&candidates[*i].id))
+        .collect();
+    Ok(if wanted.len() < rules.write_quorum {
+        usable
+    } else {
+        wanted
+    })
 }
 
 /// Bytes recently placed on nodes, which their reports do not show yet.
@@ -239,15 +277,22 @@ impl Outstanding {
     pub fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
         let placed = self.placed.entry(node).or_default();
         match placed.back_mut() {
-            Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => *sum += bytes,
+            Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => {
+                *sum += bytes
+            }
             _ => placed.push_back((now, bytes)),
         }
     }
 
     /// Bytes placed on `node` within `window`.
     pub fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
-        let Some(placed) = self.placed.get_mut(&node) else { return 0 };
-        while placed.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > window) {
+        let Some(placed) = self.placed.get_mut(&node) else {
+            return 0;
+        };
+        while placed
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > window)
+        {
             placed.pop_front();
         }
         placed.iter().map(|(_, bytes)| bytes).sum()
@@ -281,7 +326,14 @@ mod tests {
     }
 
     fn rules() -> Rules<'static> {
-        Rules { replication: 3, write_quorum: 2, chunk_bytes: CHUNK, reserve_bytes: 0, avoid: &[], local_host: "" }
+        Rules {
+            replication: 3,
+            write_quorum: 2,
+            chunk_bytes: CHUNK,
+            reserve_bytes: 0,
+            avoid: &[],
+            local_host: "",
+        }
     }
 
     fn rng() -> StdRng {
@@ -293,14 +345,24 @@ mod tests {
         let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
         let mut counts: HashMap<NodeId, usize> = HashMap::new();
         for placement in place(&mut nodes, rules(), 256, &mut rng()).expect("room") {
-            placement.iter().for_each(|n| *counts.entry(*n).or_default() += 1);
+            placement
+                .iter()
+                .for_each(|n| *counts.entry(*n).or_default() += 1);
         }
-        assert!(counts.values().all(|c| (190..=194).contains(c)), "{counts:?}");
+        assert!(
+            counts.values().all(|c| (190..=194).contains(c)),
+            "{counts:?}"
+        );
     }
 
     #[test]
     fn the_emptiest_node_is_in_every_placement() {
-        let mut nodes: Vec<_> = (1..=5).map(|i| Candidate { used_bytes: 10 << 30, ..node(i, "r") }).collect();
+        let mut nodes: Vec<_> = (1..=5)
+            .map(|i| Candidate {
+                used_bytes: 10 << 30,
+                ..node(i, "r")
+            })
+            .collect();
         nodes[3].used_bytes = 0;
         let placements = place(&mut nodes, rules(), 20, &mut rng()).expect("room");
         assert!(placements.iter().all(|p| p.contains(&NodeId(4))));
@@ -308,19 +370,41 @@ mod tests {
 
     #[test]
     fn fewer_nodes_give_shorter_placements_down_to_the_quorum() {
-        let mut nodes = vec![node(1, "r"), node(2, "r"), Candidate { state: NodeState::Suspect, ..node(3, "r") }];
-        assert_eq!(place(&mut nodes, rules(), 1, &mut rng()).expect("two live")[0].len(), 2);
+        let mut nodes = vec![
+            node(1, "r"),
+            node(2, "r"),
+            Candidate {
+                state: NodeState::Suspect,
+                ..node(3, "r")
+            },
+        ];
+        assert_eq!(
+            place(&mut nodes, rules(), 1, &mut rng()).expect("two live")[0].len(),
+            2
+        );
         nodes[0].state = NodeState::Dead;
         let error = place(&mut nodes, rules(), 1, &mut rng()).expect_err("one live");
         assert_eq!(error.code, ErrorCode::NotEnoughNodes);
-        assert_eq!(error.message, "1 of 3 storage nodes are alive, but a write needs 2 of them");
+        assert_eq!(
+            error.message,
+            "1 of 3 storage nodes are alive, but a write needs 2 of them"
+        );
     }
 
     #[test]
     fn full_disks_are_no_space() {
-        let mut nodes: Vec<_> =
-            (1..=3).map(|i| Candidate { used_bytes: (100 << 30) - CHUNK + 1, ..node(i, "r") }).collect();
-        assert_eq!(place(&mut nodes, rules(), 1, &mut rng()).expect_err("full").code, ErrorCode::NoSpace);
+        let mut nodes: Vec<_> = (1..=3)
+            .map(|i| Candidate {
+                used_bytes: (100 << 30) - CHUNK + 1,
+                ..node(i, "r")
+            })
+            .collect();
+        assert_eq!(
+            place(&mut nodes, rules(), 1, &mut rng())
+                .expect_err("full")
+                .code,
+            ErrorCode::NoSpace
+        );
         nodes[0].used_bytes = 0;
         nodes[1].used_bytes = 0;
         let placements = place(&mut nodes, rules(), 1, &mut rng()).expect("two have room");
@@ -331,30 +415,79 @@ mod tests {
     fn avoided_nodes_are_used_only_when_nothing_else_makes_a_quorum() {
         let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
         let avoid = [NodeId(1), NodeId(2)];
-        let placements = place(&mut nodes, Rules { avoid: &avoid, ..rules() }, 8, &mut rng()).expect("two left");
-        assert!(placements.iter().all(|p| p.iter().all(|n| !avoid.contains(n)) && p.len() == 2));
+        let placements = place(
+            &mut nodes,
+            Rules {
+                avoid: &avoid,
+                ..rules()
+            },
+            8,
+            &mut rng(),
+        )
+        .expect("two left");
+        assert!(
+            placements
+                .iter()
+                .all(|p| p.iter().all(|n| !avoid.contains(n)) && p.len() == 2)
+        );
         let avoid = [NodeId(1), NodeId(2), NodeId(3)];
-        let placements = place(&mut nodes, Rules { avoid: &avoid, ..rules() }, 1, &mut rng()).expect("falls back");
+        let placements = place(
+            &mut nodes,
+            Rules {
+                avoid: &avoid,
+                ..rules()
+            },
+            1,
+            &mut rng(),
+        )
+        .expect("falls back");
         assert_eq!(placements[0].len(), 3);
     }
 
     #[test]
     fn the_writer_gets_its_own_host_first() {
-        let mut nodes: Vec<_> = (1..=4).map(|i| Candidate { used_bytes: u64::from(i) << 30, ..node(i, "r") }).collect();
-        let placements = place(&mut nodes, Rules { local_host: "h4", ..rules() }, 5, &mut rng()).expect("room");
+        let mut nodes: Vec<_> = (1..=4)
+            .map(|i| Candidate {
+                used_bytes: u64::from(i) << 30,
+                ..node(i, "r")
+            })
+            .collect();
+        let placements = place(
+            &mut nodes,
+            Rules {
+                local_host: "h4",
+                ..rules()
+            },
+            5,
+            &mut rng(),
+        )
+        .expect("room");
         assert!(placements.iter().all(|p| p[0] == NodeId(4)));
     }
 
     #[test]
     fn a_repair_target_is_no_holder_and_prefers_a_new_rack() {
-        let nodes = vec![node(1, "a"), node(2, "b"), node(3, "a"), Candidate { used_bytes: 50 << 30, ..node(4, "c") }];
+        let nodes = vec![
+            node(1, "a"),
+            node(2, "b"),
+            node(3, "a"),
+            Candidate {
+                used_bytes: 50 << 30,
+                ..node(4, "c")
+            },
+        ];
         let best = |ready: &dyn Fn(NodeId) -> Ready| {
             let best = target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, ready, &mut rng());
-            best.map(|(node, ready)| (node.id, ready)).expect("a candidate")
+            best.map(|(node, ready)| (node.id, ready))
+                .expect("a candidate")
         };
         assert_eq!(best(&|_| Ready::Now), (NodeId(4), Ready::Now));
         let fourth = |ready| move |node: NodeId| if node == NodeId(4) { ready } else { Ready::Now };
-        assert_eq!(best(&fourth(Ready::Soon)), (NodeId(4), Ready::Soon), "it is worth the wait");
+        assert_eq!(
+            best(&fourth(Ready::Soon)),
+            (NodeId(4), Ready::Soon),
+            "it is worth the wait"
+        );
         assert_eq!(best(&fourth(Ready::No)), (NodeId(3), Ready::Now));
     }
 
@@ -365,18 +498,30 @@ mod tests {
         outstanding.add(NodeId(1), 5, t0);
         outstanding.add(NodeId(1), 6, t0 + Duration::from_secs(5));
         let window = Duration::from_secs(10);
-        assert_eq!(outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(6)), 11);
-        assert_eq!(outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(12)), 6);
+        assert_eq!(
+            outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(6)),
+            11
+        );
+        assert_eq!(
+            outstanding.bytes(NodeId(1), window, t0 + Duration::from_secs(12)),
+            6
+        );
         assert_eq!(outstanding.bytes(NodeId(2), window, t0), 0);
     }
 
     fn any_node(id: u32) -> impl Strategy<Value = Candidate> {
-        (0..4u8, 0..120u64, 0..4u8, any::<bool>()).prop_map(move |(rack, used, state, recently_failed)| Candidate {
-            state: if state == 0 { NodeState::Suspect } else { NodeState::Alive },
-            used_bytes: used << 30,
-            recently_failed,
-            ..node(id, &format!("rack-{rack}"))
-        })
+        (0..4u8, 0..120u64, 0..4u8, any::<bool>()).prop_map(
+            move |(rack, used, state, recently_failed)| Candidate {
+                state: if state == 0 {
+                    NodeState::Suspect
+                } else {
+                    NodeState::Alive
+                },
+                used_bytes: used << 30,
+                recently_failed,
+                ..node(id, &format!("rack-{rack}"))
+            },
+        )
     }
 
     #[test]
@@ -385,7 +530,10 @@ mod tests {
         nodes[1].host = nodes[0].host.clone();
         nodes[2].used_bytes = 90 << 30;
         for placement in place(&mut nodes, rules(), 20, &mut rng()).expect("room") {
-            let distinct: BTreeSet<_> = placement.iter().map(|id| &nodes[id.0 as usize - 1].host).collect();
+            let distinct: BTreeSet<_> = placement
+                .iter()
+                .map(|id| &nodes[id.0 as usize - 1].host)
+                .collect();
             assert_eq!(distinct.len(), 3, "{placement:?}");
         }
     }

@@ -63,11 +63,27 @@ impl Fills {
     /// `grain` is the length of a chunk.
     #[must_use]
     pub fn new(nodes: Vec<Fill>, grain: u32) -> Self {
-        let nodes: Vec<Fill> = nodes.into_iter().filter(|node| node.capacity_bytes > 0).collect();
+        let nodes: Vec<Fill> = nodes
+            .into_iter()
+            .filter(|node| node.capacity_bytes > 0)
+            .collect();
         let bytes = nodes.iter().map(|node| u128::from(node.bytes)).sum();
-        let capacity = nodes.iter().map(|node| u128::from(node.capacity_bytes)).sum();
-        let smallest = nodes.iter().map(|node| u128::from(node.capacity_bytes)).min().unwrap_or(1);
-        Self { nodes, bytes, capacity, grain: grain.into(), smallest }
+        let capacity = nodes
+            .iter()
+            .map(|node| u128::from(node.capacity_bytes))
+            .sum();
+        let smallest = nodes
+            .iter()
+            .map(|node| u128::from(node.capacity_bytes))
+            .min()
+            .unwrap_or(1);
+        Self {
+            nodes,
+            bytes,
+            capacity,
+            grain: grain.into(),
+            smallest,
+        }
     }
 
     /// The nodes.
@@ -110,7 +126,11 @@ impl Fills {
     /// All nodes, emptiest first.
     #[must_use]
     pub fn emptiest_first(&self) -> Vec<NodeId> {
-        let mut nodes: Vec<(i128, NodeId)> = self.nodes.iter().map(|node| (self.level(node), node.node)).collect();
+        let mut nodes: Vec<(i128, NodeId)> = self
+            .nodes
+            .iter()
+            .map(|node| (self.level(node), node.node))
+            .collect();
         nodes.sort_unstable();
         nodes.into_iter().map(|(_, node)| node).collect()
     }
@@ -118,7 +138,11 @@ impl Fills {
     /// Nodes that may give away chunks, fullest first.
     #[must_use]
     pub fn givers(&self) -> Vec<NodeId> {
-        let mut givers: Vec<&Fill> = self.nodes.iter().filter(|node| self.excess(node) > 0).collect();
+        let mut givers: Vec<&Fill> = self
+            .nodes
+            .iter()
+            .filter(|node| self.excess(node) > 0)
+            .collect();
         givers.sort_by_key(|node| (std::cmp::Reverse(self.level(node)), node.node));
         givers.into_iter().map(|node| node.node).collect()
     }
@@ -128,13 +152,15 @@ impl Fills {
     /// That sum falls with each move, so the moves come to an end.
     #[must_use]
     pub fn takers(&self, from: NodeId, length: u32) -> Vec<NodeId> {
-        let Some(giver) = self.find(from) else { return Vec::new() };
+        let Some(giver) = self.find(from) else {
+            return Vec::new();
+        };
         let length = i128::from(length);
         let given = 2 * self.excess(giver) - length;
         let takes = |node: &&Fill| {
             let taken = 2 * self.excess(node) + length;
-            let lessens =
-                given.saturating_mul(node.capacity_bytes.into()) > taken.saturating_mul(giver.capacity_bytes.into());
+            let lessens = given.saturating_mul(node.capacity_bytes.into())
+                > taken.saturating_mul(giver.capacity_bytes.into());
             let is_below = self.excess(node) < 0;
             node.node != from && is_below && lessens && !(self.is_even(giver) && self.is_even(node))
         };
@@ -219,7 +245,13 @@ impl Rebalancer {
 
     /// The chunk of `giver` after which the search continues; `None` for the beginning.
     pub fn search(&mut self, giver: NodeId) -> Option<ChunkId> {
-        self.searches.entry(giver).or_insert(SearchState { last: None, since: self.changes }).last
+        self.searches
+            .entry(giver)
+            .or_insert(SearchState {
+                last: None,
+                since: self.changes,
+            })
+            .last
     }
 
     /// Interrupts the search. The next round continues it after `last`.
@@ -232,7 +264,11 @@ impl Rebalancer {
     /// The search has reached the last chunk of `giver`. If nothing has changed since it began, none of the chunks can
     /// move.
     pub fn end_search(&mut self, giver: NodeId) {
-        if self.searches.remove(&giver).is_some_and(|search| search.since == self.changes) {
+        if self
+            .searches
+            .remove(&giver)
+            .is_some_and(|search| search.since == self.changes)
+        {
             self.exhausted.insert(giver);
         }
     }
@@ -243,15 +279,22 @@ impl Rebalancer {
         goes_on: impl Fn(ChunkId, Move) -> bool,
         is_done: impl Fn(ChunkId, Move) -> bool,
     ) -> Vec<Move> {
-        let over: Vec<(ChunkId, Move)> =
-            self.moves.iter().map(|(chunk, moved)| (*chunk, *moved)).filter(|(c, m)| !goes_on(*c, *m)).collect();
+        let over: Vec<(ChunkId, Move)> = self
+            .moves
+            .iter()
+            .map(|(chunk, moved)| (*chunk, *moved))
+            .filter(|(c, m)| !goes_on(*c, *m))
+            .collect();
         for (chunk, _) in &over {
             self.moves.remove(chunk);
         }
         if !over.is_empty() {
             self.look_again();
         }
-        over.into_iter().filter(|(chunk, moved)| is_done(*chunk, *moved)).map(|(_, moved)| moved).collect()
+        over.into_iter()
+            .filter(|(chunk, moved)| is_done(*chunk, *moved))
+            .map(|(_, moved)| moved)
+            .collect()
     }
 
     /// How full `nodes` will be when all moves in progress are done. `holds` tells whether a node already has a chunk.
@@ -281,7 +324,9 @@ impl Rebalancer {
 /// Whether no holder of a chunk is in doubt: each is alive, or is dead and does not count.
 #[must_use]
 pub fn are_certain(holders: &[NodeId], candidates: &[Candidate]) -> bool {
-    let mut holders = holders.iter().filter_map(|id| placement::find(candidates, *id));
+    let mut holders = holders
+        .iter()
+        .filter_map(|id| placement::find(candidates, *id));
     holders.all(|holder| holder.state == NodeState::Alive || holder.is_gone())
 }
 
@@ -300,7 +345,11 @@ pub fn destination(
         return None;
     }
     let sure = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
-    let others: Vec<&Candidate> = holders.iter().filter(|id| **id != from).filter_map(|id| sure(*id)).collect();
+    let others: Vec<&Candidate> = holders
+        .iter()
+        .filter(|id| **id != from)
+        .filter_map(|id| sure(*id))
+        .collect();
     let giver = sure(from)?;
     let crowd = |of: &Candidate| others.iter().map(|other| of.nearness(other)).sum::<usize>();
     let fits = |taker: &&Candidate| {
@@ -309,7 +358,12 @@ pub fn destination(
             && taker.has_room(length.into(), reserve)
             && crowd(taker) <= crowd(giver)
     };
-    fills.takers(from, length).into_iter().filter_map(sure).find(fits).map(|taker| taker.id)
+    fills
+        .takers(from, length)
+        .into_iter()
+        .filter_map(sure)
+        .find(fits)
+        .map(|taker| taker.id)
 }
 
 #[cfg(test)]

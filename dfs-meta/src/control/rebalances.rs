@@ -64,7 +64,10 @@ impl Handle {
     pub async fn rebalance(&self, run: Option<bool>) -> Result<Balance, RpcError> {
         match run {
             Some(true) => self.change_rebalance(RebalanceChange::Start).await?,
-            Some(false) => self.change_rebalance(end("an administrator ended it")).await?,
+            Some(false) => {
+                self.change_rebalance(end("an administrator ended it"))
+                    .await?
+            }
             None => self.inner.raft.read(|_| ()).await?,
         }
         self.lead(|soft, now| {
@@ -72,7 +75,11 @@ impl Handle {
                 let fills = fills(soft, state);
                 Balance {
                     rebalance: state.rebalance(),
-                    nodes: fills.nodes().iter().map(|fill| (*fill, fills.is_even(fill))).collect(),
+                    nodes: fills
+                        .nodes()
+                        .iter()
+                        .map(|fill| (*fill, fills.is_even(fill)))
+                        .collect(),
                     active: soft.rebalancer.active() as u64,
                     rate: soft.planner.move_progress().rate(now),
                     badly_spread: soft.survey.count(),
@@ -114,17 +121,28 @@ impl Handle {
         self.lead(|soft, now| {
             self.inner.raft.peek(|state| {
                 let candidates = soft.candidates(state.nodes(), window, now);
-                let Rebalance { running, started_ns, .. } = state.rebalance();
-                if !soft.survey.resume(&candidates, running.then_some(started_ns), now) {
+                let Rebalance {
+                    running,
+                    started_ns,
+                    ..
+                } = state.rebalance();
+                if !soft
+                    .survey
+                    .resume(&candidates, running.then_some(started_ns), now)
+                {
                     return;
                 }
-                let places = Places::new(&candidates, &fills(soft, state), |node| self.can_take(state, node));
-                let (mut last, mut looked) = (None, 0);
+                let places = Places::new(&candidates, &fills(soft, state), |node| {
+                    self.can_take(state, node)
+                });
+                let mut last = None;
+                let mut looked = 0;
                 for (id, chunk) in state.chunks(soft.survey.last()).take(SURVEY_CHUNKS) {
                     if can_spare_one(state, chunk) && places.better(&chunk.replicas).is_some() {
                         soft.survey.note(id);
                     }
-                    (last, looked) = (Some(id), looked + 1);
+                    last = Some(id);
+                    looked = looked + 1;
                 }
                 if looked < SURVEY_CHUNKS {
                     soft.survey.end(now_ns, now);
@@ -140,7 +158,10 @@ impl Handle {
     fn can_take(&self, state: &State, node: &Candidate) -> bool {
         let settings = self.settings();
         let spare = node.capacity_bytes / 1000 * settings.trash_spare;
-        node.has_room(state.settings().chunk_size.into(), settings.reserve_bytes.max(spare))
+        node.has_room(
+            state.settings().chunk_size.into(),
+            settings.reserve_bytes.max(spare),
+        )
     }
 
     /// Settles moves and plans more, unless repairs are in progress. Returns the reason if the rebalance is over; it is
@@ -153,30 +174,48 @@ impl Handle {
                 self.settle_moves(soft, state);
                 // A move ends with the deletion of a surplus copy, and after a restore none is deleted.
                 let is_held_up = state.counters().lacking_copies > 0 && soft.planner.is_throttled();
-                let must_wait = soft.planner.is_repairing() || is_held_up || state.restored().is_some();
+                let must_wait =
+                    soft.planner.is_repairing() || is_held_up || state.restored().is_some();
                 if !state.rebalance().running || must_wait {
                     return Round::GoesOn;
                 }
-                self.plan_round(soft, Search { state, candidates: &candidates, now })
+                self.plan_round(
+                    soft,
+                    Search {
+                        state,
+                        candidates: &candidates,
+                        now,
+                    },
+                )
             })
         })?;
         self.inner.planned.notify_waiters();
         Ok(match round {
             Round::GoesOn => None,
             Round::Even => Some(""),
-            Round::Stuck => Some("no chunk can move: its copies would be less spread out, or there is no room for it"),
+            Round::Stuck => Some(
+                "no chunk can move: its copies would be less spread out, or there is no room for it",
+            ),
         })
     }
 
     fn plan_round(&self, soft: &mut Soft, search: Search<'_>) -> Round {
-        let Search { state, candidates, .. } = search;
+        let Search {
+            state, candidates, ..
+        } = search;
         // Nodes that are silent or in maintenance are not counted. The others may be even, or stuck, without them; the
         // rebalance then continues until they are back.
-        let is_one_away = candidates.iter().any(|c| matches!(c.state, NodeState::Suspect | NodeState::Maintenance));
+        let is_one_away = candidates
+            .iter()
+            .any(|c| matches!(c.state, NodeState::Suspect | NodeState::Maintenance));
         let is_spread = soft.survey.is_done();
         let mut fills = fills(soft, state);
         if fills.are_even() && is_spread && soft.rebalancer.active() == 0 {
-            return if is_one_away { Round::GoesOn } else { Round::Even };
+            return if is_one_away {
+                Round::GoesOn
+            } else {
+                Round::Even
+            };
         }
         // Surplus copies made by an earlier leader are trimmed first, because this leader does not know where they were
         // moved from. This does not apply while a node is away, because its chunks are not trimmed.
@@ -187,12 +226,17 @@ impl Handle {
         if !fills.are_even() {
             self.begin_moves(soft, search, &mut fills);
         }
-        let is_stuck = fills.givers().iter().all(|giver| soft.rebalancer.is_exhausted(*giver));
+        let is_stuck = fills
+            .givers()
+            .iter()
+            .all(|giver| soft.rebalancer.is_exhausted(*giver));
         if !is_spread || !is_stuck || soft.rebalancer.active() > 0 {
             return Round::GoesOn;
         }
         // Nothing is moved to nodes that were unreachable a moment ago or keep disconnecting. That passes, too.
-        let is_one_avoided = candidates.iter().any(|c| c.state == NodeState::Alive && c.recently_failed);
+        let is_one_avoided = candidates
+            .iter()
+            .any(|c| c.state == NodeState::Alive && c.recently_failed);
         // Chunks that lack copies do not move. Those that are about to get them, as after an increase of the number of
         // copies, can move later.
         let is_one_lacking = state.is_recounting() || self.is_one_waiting(soft, search);
@@ -205,55 +249,120 @@ impl Handle {
     }
 
     /// Whether a chunk waits for a copy that can be made. Looks only at those with the fewest copies.
-    fn is_one_waiting(&self, soft: &Soft, Search { state, candidates, now }: Search<'_>) -> bool {
-        let (mut rng, wanted) = (soft.rng.clone(), self.wanted(state));
-        let lacking = state.under_replicated(Some(MISSING_CHUNKS_END)).take(LACKING_SAMPLE);
-        lacking.filter_map(|(_, chunk)| runner::need(state, chunk)).any(|need| {
-            let verdict = soft.planner.explain(&need, candidates, wanted, now, &mut rng);
-            matches!(verdict, Verdict::Planned | Verdict::InWork | Verdict::Fresh | Verdict::Busy | Verdict::Throttled)
-        })
+    fn is_one_waiting(
+        &self,
+        soft: &Soft,
+        Search {
+            state,
+            candidates,
+            now,
+        }: Search<'_>,
+    ) -> bool {
+        let mut rng = soft.rng.clone();
+        let wanted = self.wanted(state);
+        let lacking = state
+            .under_replicated(Some(MISSING_CHUNKS_END))
+            .take(LACKING_SAMPLE);
+        lacking
+            .filter_map(|(_, chunk)| runner::need(state, chunk))
+            .any(|need| {
+                let verdict = soft
+                    .planner
+                    .explain(&need, candidates, wanted, now, &mut rng);
+                matches!(
+                    verdict,
+                    Verdict::Planned
+                        | Verdict::InWork
+                        | Verdict::Fresh
+                        | Verdict::Busy
+                        | Verdict::Throttled
+                )
+            })
     }
 
     /// Forgets moves whose old copy is gone or that can no longer be completed. Records the completed ones.
     fn settle_moves(&self, soft: &mut Soft, state: &State) {
-        let Soft { rebalancer, planner, .. } = soft;
-        let holds = |chunk: ChunkId, node: NodeId| state.chunk(chunk).is_some_and(|c| c.replicas.contains(&node));
+        let Soft {
+            rebalancer,
+            planner,
+            ..
+        } = soft;
+        let holds = |chunk: ChunkId, node: NodeId| {
+            state
+                .chunk(chunk)
+                .is_some_and(|c| c.replicas.contains(&node))
+        };
         let is_copied = |chunk: ChunkId, moved: Move| holds(chunk, moved.to);
         let is_too_many = |chunk: ChunkId| {
-            state.chunk(chunk).is_some_and(|c| c.is_published() && c.counted() > state.settings().replication)
+            state
+                .chunk(chunk)
+                .is_some_and(|c| c.is_published() && c.counted() > state.settings().replication)
         };
         let goes_on = |chunk: ChunkId, moved: Move| {
             let is_copying = planner.job_of(chunk).is_some_and(|job| job.moving);
-            is_copying || (is_copied(chunk, moved) && holds(chunk, moved.from) && is_too_many(chunk))
+            is_copying
+                || (is_copied(chunk, moved) && holds(chunk, moved.from) && is_too_many(chunk))
         };
-        let done = rebalancer.settle(goes_on, |chunk, moved| is_copied(chunk, moved) && !holds(chunk, moved.from));
+        let done = rebalancer.settle(goes_on, |chunk, moved| {
+            is_copied(chunk, moved) && !holds(chunk, moved.from)
+        });
         let now_ns = unix_now_ns();
         for moved in done {
             let bytes = u64::from(moved.length);
-            self.record_event(Fact::RebalanceProgress { chunks: 1, bytes, from_ns: now_ns, to_ns: now_ns });
+            self.record_event(Fact::RebalanceProgress {
+                chunks: 1,
+                bytes,
+                from_ns: now_ns,
+                to_ns: now_ns,
+            });
         }
     }
 
     /// Moves chunks from full nodes to empty ones.
     fn begin_moves(&self, soft: &mut Soft, search: Search<'_>, fills: &mut Fills) {
         let reserve = self.settings().reserve_bytes;
-        let givers: Vec<NodeId> = fills.givers().into_iter().filter(|id| !soft.rebalancer.is_exhausted(*id)).collect();
+        let givers: Vec<NodeId> = fills
+            .givers()
+            .into_iter()
+            .filter(|id| !soft.rebalancer.is_exhausted(*id))
+            .collect();
         // Each node gets its share of the search. Otherwise a full node whose chunks cannot move would block the
         // others.
         let window = (WINDOW_CHUNKS / givers.len().max(1)).max(1);
         for giver in givers {
             let start = soft.rebalancer.search(giver);
-            let (mut last, mut looked) = (start, 0);
+            let mut last = start;
+            let mut looked = 0;
             for id in search.state.chunks_on(giver, start).take(window) {
                 if !soft.rebalancer.has_room() || !soft.planner.can_move(fills.nodes().len()) {
                     soft.rebalancer.interrupt_search(giver, last);
                     return;
                 }
-                (last, looked) = (Some(id), looked + 1);
-                let Some(chunk) = movable(soft, search, id) else { continue };
-                let to = destination(&chunk.replicas, chunk.length, giver, fills, search.candidates, reserve);
+                last = Some(id);
+                looked = looked + 1;
+                let Some(chunk) = movable(soft, search, id) else {
+                    continue;
+                };
+                let to = destination(
+                    &chunk.replicas,
+                    chunk.length,
+                    giver,
+                    fills,
+                    search.candidates,
+                    reserve,
+                );
                 if let Some(to) = to
-                    && !self.begin_move(soft, search, fills, id, Move { length: chunk.length, from: giver, to })
+                    && !self.begin_move(
+                        soft,
+                        search,
+                        fills,
+                        id,
+                        Move {
+                            length: chunk.length,
+                            from: giver,
+                            to,
+                        },
+                    )
                 {
                     // It can move later, for example when the node has deleted an earlier copy of it.
                     soft.rebalancer.look_again();
@@ -269,28 +378,60 @@ impl Handle {
 
     /// Moves chunks whose copies are closer together than they need to be.
     fn begin_spreading(&self, soft: &mut Soft, search: Search<'_>, fills: &mut Fills) {
-        let Search { state, candidates, .. } = search;
+        let Search {
+            state, candidates, ..
+        } = search;
         let can_take = |node: &Candidate| !node.recently_failed && self.can_take(state, node);
         let mut places = Places::new(candidates, fills, can_take);
         while soft.rebalancer.has_room() && soft.planner.can_move(fills.nodes().len()) {
-            let Some(id) = soft.survey.take_found() else { return };
-            let Some(chunk) = movable(soft, search, id) else { continue };
-            let Some((from, to)) = places.better(&chunk.replicas) else { continue };
-            if self.begin_move(soft, search, fills, id, Move { length: chunk.length, from, to }) {
+            let Some(id) = soft.survey.take_found() else {
+                return;
+            };
+            let Some(chunk) = movable(soft, search, id) else {
+                continue;
+            };
+            let Some((from, to)) = places.better(&chunk.replicas) else {
+                continue;
+            };
+            if self.begin_move(
+                soft,
+                search,
+                fills,
+                id,
+                Move {
+                    length: chunk.length,
+                    from,
+                    to,
+                },
+            ) {
                 places = Places::new(candidates, fills, can_take);
             }
         }
     }
 
     /// Returns `false` if the chunk cannot be copied now.
-    fn begin_move(&self, soft: &mut Soft, search: Search<'_>, fills: &mut Fills, id: ChunkId, moved: Move) -> bool {
-        let Search { state, candidates, now } = search;
+    fn begin_move(
+        &self,
+        soft: &mut Soft,
+        search: Search<'_>,
+        fills: &mut Fills,
+        id: ChunkId,
+        moved: Move,
+    ) -> bool {
+        let Search {
+            state,
+            candidates,
+            now,
+        } = search;
         if state.is_doomed(moved.to, id) {
             return false;
         }
-        let Some(need) = runner::need(state, id) else { return false };
+        let Some(need) = runner::need(state, id) else {
+            return false;
+        };
         let Soft { planner, rng, .. } = soft;
-        let is_planned = planner.plan_move(&need, moved.to, candidates, self.wanted(state), now, rng);
+        let is_planned =
+            planner.plan_move(&need, moved.to, candidates, self.wanted(state), now, rng);
         if is_planned {
             soft.rebalancer.begin(id, moved);
             fills.shift(moved);
@@ -302,7 +443,9 @@ impl Handle {
 /// Whether one copy of a chunk can be moved. Only published chunks can be trimmed afterwards. And only chunks with all
 /// copies, none of them on a node that is being emptied, can spare one.
 fn can_spare_one(state: &State, chunk: &Chunk) -> bool {
-    chunk.is_published() && chunk.counted() == state.settings().replication && chunk.live() == chunk.counted()
+    chunk.is_published()
+        && chunk.counted() == state.settings().replication
+        && chunk.live() == chunk.counted()
 }
 
 /// The chunk, if one of its copies can be moved now.
@@ -316,7 +459,9 @@ fn movable<'a>(soft: &Soft, search: Search<'a>, id: ChunkId) -> Option<&'a Chunk
 }
 
 fn end(why: &str) -> RebalanceChange {
-    RebalanceChange::End { why: why.to_owned() }
+    RebalanceChange::End {
+        why: why.to_owned(),
+    }
 }
 
 /// How full the nodes in service will be when all moves in progress are done.
@@ -324,9 +469,20 @@ fn fills(soft: &Soft, state: &State) -> Fills {
     let fill = |node: &Node| Fill {
         node: node.id,
         bytes: node.chunk_bytes,
-        capacity_bytes: soft.reports.get(&node.id).map_or(node.capacity_bytes, |report| report.capacity_bytes),
+        capacity_bytes: soft
+            .reports
+            .get(&node.id)
+            .map_or(node.capacity_bytes, |report| report.capacity_bytes),
     };
-    let nodes = state.nodes().filter(|node| node.state() == NodeState::Alive).map(fill);
-    let holds = |node: NodeId, chunk: ChunkId| state.chunk(chunk).is_some_and(|c| c.replicas.contains(&node));
-    soft.rebalancer.fills(nodes, state.settings().chunk_size, holds)
+    let nodes = state
+        .nodes()
+        .filter(|node| node.state() == NodeState::Alive)
+        .map(fill);
+    let holds = |node: NodeId, chunk: ChunkId| {
+        state
+            .chunk(chunk)
+            .is_some_and(|c| c.replicas.contains(&node))
+    };
+    soft.rebalancer
+        .fills(nodes, state.settings().chunk_size, holds)
 }

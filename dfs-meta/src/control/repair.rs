@@ -268,8 +268,11 @@ impl Planner {
     pub fn time_left(&self, chunks: u64, bytes: u64, now: Instant) -> Option<Duration> {
         let measured = self.progress.eta(chunks, bytes, now)?;
         let planned = self.jobs.values().filter(|job| !job.moving);
-        let (jobs, planned_bytes) = planned.clone().fold((0, 0), |(n, sum), job| (n + 1, sum + u64::from(job.length)));
-        let (rest, rest_bytes) = (chunks.saturating_sub(jobs), bytes.saturating_sub(planned_bytes));
+        let (jobs, planned_bytes) = planned
+            .clone()
+            .fold((0, 0), |(n, sum), job| (n + 1, sum + u64::from(job.length)));
+        let rest = chunks.saturating_sub(jobs);
+        let rest_bytes = bytes.saturating_sub(planned_bytes);
         // Copies that wait for the throttle come at its rate, whatever was measured before it was set or while saved
         // tokens lasted. It does not hold up urgent ones.
         if !self.throttle.is_used_up() || planned.clone().any(|job| job.urgent) {
@@ -277,7 +280,11 @@ impl Planner {
         }
         let last = self.progress.last_took();
         // When the last ones are planned, nothing waits for the throttle any more.
-        Some(if rest == 0 { measured.min(last) } else { self.throttle.wait(rest, rest_bytes, now) + last })
+        Some(if rest == 0 {
+            measured.min(last)
+        } else {
+            self.throttle.wait(rest, rest_bytes, now) + last
+        })
     }
 
     /// How fast chunks are moved.
@@ -307,7 +314,9 @@ impl Planner {
     /// Whether another move fits into the share of the limits that moves get.
     #[must_use]
     pub fn can_move(&self, nodes: usize) -> bool {
-        let streams = usize::try_from(self.limits.streams_per_node).unwrap_or(usize::MAX).saturating_mul(nodes);
+        let streams = usize::try_from(self.limits.streams_per_node)
+            .unwrap_or(usize::MAX)
+            .saturating_mul(nodes);
         let streams = streams.min(usize::try_from(self.limits.streams_total).unwrap_or(usize::MAX));
         self.moving < (streams / MOVE_DIVISOR as usize).max(1)
             && !self.move_throttle.is_used_up()
@@ -332,20 +341,37 @@ impl Planner {
         rng: &mut R,
     ) -> bool {
         let redundancy = Redundancy::of(need, candidates, wanted);
-        let is_free = self.loads.can_receive(target, false) && !self.is_paused(need.chunk, target, now);
+        let is_free =
+            self.loads.can_receive(target, false) && !self.is_paused(need.chunk, target, now);
         if self.is_in_work(need.chunk) || !is_free {
             return false;
         }
-        let Some(source) = self.source(need.chunk, &redundancy, rng) else { return false };
+        let Some(source) = self.source(need.chunk, &redundancy, rng) else {
+            return false;
+        };
         self.move_throttle.spend(need.length);
-        self.insert(need, Route { source, target, copies: redundancy.copies, urgent: false, moving: true }, now);
+        self.insert(
+            need,
+            Route {
+                source,
+                target,
+                copies: redundancy.copies,
+                urgent: false,
+                moving: true,
+            },
+            now,
+        );
         true
     }
 
     /// To be called when no chunk lacks a copy that could be made, so that the repair has ended. Returns, once, what
     /// the repair has made.
     pub fn end_of_repair(&mut self) -> Option<progress::Made> {
-        if self.is_repairing() { None } else { self.progress.end() }
+        if self.is_repairing() {
+            None
+        } else {
+            self.progress.end()
+        }
     }
 
     /// Whether another job fits.
@@ -382,9 +408,13 @@ impl Planner {
     /// Forgets jobs whose lease has ended, and jobs whose source or target is no longer alive, so that they are planned
     /// again. Returns the jobs that timed out, for the log.
     pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<Job> {
-        let alive = |node: NodeId| placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive);
-        let usable =
-            |job: &Job| alive(job.target) && placement::find(candidates, job.source).is_some_and(|c| can_send(c.state));
+        let alive = |node: NodeId| {
+            placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive)
+        };
+        let usable = |job: &Job| {
+            alive(job.target)
+                && placement::find(candidates, job.source).is_some_and(|c| can_send(c.state))
+        };
         let gone: Vec<(u64, bool)> = self
             .jobs
             .values()
@@ -398,7 +428,10 @@ impl Planner {
             let Some(job) = self.remove(id) else { continue };
             if timed_out {
                 let message = format!("no result within {:?}", job.lease);
-                let cause = Cause { code: ErrorCode::TimedOut, message };
+                let cause = Cause {
+                    code: ErrorCode::TimedOut,
+                    message,
+                };
                 self.loads.shrink(job.source, job.length);
                 self.loads.refused(job.target, now);
                 self.pause(job.chunk, job.target, &cause, now);
@@ -406,9 +439,11 @@ impl Planner {
                 late.push(job);
             }
         }
-        self.pauses.retain(|_, pause| pause.until + self.settings.backoff_max > now);
+        self.pauses
+            .retain(|_, pause| pause.until + self.settings.backoff_max > now);
         let forget = self.settings.fresh * 12;
-        self.first_seen.retain(|_, (_, last)| now.saturating_duration_since(*last) <= forget);
+        self.first_seen
+            .retain(|_, (_, last)| now.saturating_duration_since(*last) <= forget);
         late
     }
 
@@ -453,33 +488,56 @@ impl Planner {
         now: Instant,
         rng: &mut R,
     ) -> Verdict {
-        self.route(need, candidates, wanted, now, rng).err().unwrap_or(Verdict::Planned)
+        self.route(need, candidates, wanted, now, rng)
+            .err()
+            .unwrap_or(Verdict::Planned)
     }
 
     /// The latest failure to copy `chunk`.
     #[must_use]
     pub fn failure(&self, chunk: ChunkId, now: Instant) -> Option<Failure> {
-        let of_chunk = self.pauses.range((chunk, NodeId(0))..=(chunk, NodeId(u32::MAX)));
+        let of_chunk = self
+            .pauses
+            .range((chunk, NodeId(0))..=(chunk, NodeId(u32::MAX)));
         // A job that fails delays both of its nodes. The target tells more, because there are other sources.
-        of_chunk.max_by_key(|(_, pause)| (pause.last, !pause.sent)).map(|(key, pause)| failure(*key, pause, now))
+        of_chunk
+            .max_by_key(|(_, pause)| (pause.last, !pause.sent))
+            .map(|(key, pause)| failure(*key, pause, now))
     }
 
     /// The failures that delay repairs, latest first.
     #[must_use]
     pub fn failures(&self, limit: usize, now: Instant) -> Vec<Failure> {
-        let mut all: Vec<_> = self.pauses.iter().filter(|(_, pause)| pause.until > now).collect();
+        let mut all: Vec<_> = self
+            .pauses
+            .iter()
+            .filter(|(_, pause)| pause.until > now)
+            .collect();
         all.sort_unstable_by_key(|(key, pause)| (std::cmp::Reverse(pause.last), **key));
-        all.into_iter().take(limit).map(|(key, pause)| failure(*key, pause, now)).collect()
+        all.into_iter()
+            .take(limit)
+            .map(|(key, pause)| failure(*key, pause, now))
+            .collect()
     }
 
     /// Forgets the failures that delay the repair of `chunks`, or of all chunks if none is named. Failures for which
     /// `keep` returns true stay, because a bad copy on that node is not deleted yet. Returns how many were forgotten.
-    pub fn forgive(&mut self, chunks: &[ChunkId], now: Instant, keep: impl Fn(ChunkId, NodeId) -> bool) -> usize {
+    pub fn forgive(
+        &mut self,
+        chunks: &[ChunkId],
+        now: Instant,
+        keep: impl Fn(ChunkId, NodeId) -> bool,
+    ) -> usize {
         let before = self.pauses.len();
         let is_meant = |chunk: &ChunkId| chunks.is_empty() || chunks.contains(chunk);
-        self.pauses.retain(|(chunk, node), _| !is_meant(chunk) || keep(*chunk, *node));
+        self.pauses
+            .retain(|(chunk, node), _| !is_meant(chunk) || keep(*chunk, *node));
         for chunk in chunks {
-            self.note_lacking(*chunk, now.checked_sub(self.settings.fresh).unwrap_or(now), now);
+            self.note_lacking(
+                *chunk,
+                now.checked_sub(self.settings.fresh).unwrap_or(now),
+                now,
+            );
         }
         before - self.pauses.len()
     }
@@ -487,7 +545,9 @@ impl Planner {
     /// Notes that each of `chunks` has lost a copy, so that none of them counts as a new chunk whose last copy is on
     /// its way.
     pub fn lost(&mut self, chunks: &[ChunkId], now: Instant) {
-        let Some(long_ago) = now.checked_sub(self.settings.fresh) else { return };
+        let Some(long_ago) = now.checked_sub(self.settings.fresh) else {
+            return;
+        };
         for chunk in chunks {
             self.note_lacking(*chunk, long_ago, now);
         }
@@ -495,10 +555,17 @@ impl Planner {
 
     /// Issues the jobs that wait for `source`. Jobs for which `still_wanted` returns false are forgotten, because a
     /// late report brought the copy.
-    pub fn issue(&mut self, source: NodeId, now: Instant, still_wanted: impl Fn(&Job) -> bool) -> Vec<Job> {
+    pub fn issue(
+        &mut self,
+        source: NodeId,
+        now: Instant,
+        still_wanted: impl Fn(&Job) -> bool,
+    ) -> Vec<Job> {
         let mut issued = Vec::new();
         for id in self.loads.take_waiting(source) {
-            let Some(job) = self.jobs.get_mut(&id) else { continue };
+            let Some(job) = self.jobs.get_mut(&id) else {
+                continue;
+            };
             if still_wanted(job) {
                 job.issued = true;
                 job.since = now;
@@ -513,10 +580,22 @@ impl Planner {
 
     /// `source` reports that it has made the copies of these jobs, and how many bytes of others have arrived. To be
     /// called before [`Planner::finish`].
-    pub fn hear(&mut self, source: NodeId, made: impl Iterator<Item = u64>, arrived_bytes: u64, now: Instant) {
-        let (mut effort, mut bytes, mut since) = (0, 0, None::<Instant>);
+    pub fn hear(
+        &mut self,
+        source: NodeId,
+        made: impl Iterator<Item = u64>,
+        arrived_bytes: u64,
+        now: Instant,
+    ) {
+        let mut effort = 0;
+        let mut bytes = 0;
+        let mut since = None::<Instant>;
         for id in made {
-            if let Some(job) = self.jobs.get_mut(&id).filter(|job| job.source == source && !job.moving) {
+            if let Some(job) = self
+                .jobs
+                .get_mut(&id)
+                .filter(|job| job.source == source && !job.moving)
+            {
                 job.made = true;
                 effort += effort_of(1, job.length.into());
                 bytes += u64::from(job.length);
@@ -524,8 +603,13 @@ impl Planner {
             }
         }
         // The source does not report bytes of moves separately.
-        let others = if self.moving == 0 { self.loads.sending(source).saturating_sub(bytes) } else { 0 };
-        self.progress.arrived(source, effort + arrived_bytes.min(others), since, now);
+        let others = if self.moving == 0 {
+            self.loads.sending(source).saturating_sub(bytes)
+        } else {
+            0
+        };
+        self.progress
+            .arrived(source, effort + arrived_bytes.min(others), since, now);
     }
 
     /// Ends a job with its result. Returns `None` if the job is no longer known.
@@ -551,8 +635,17 @@ impl Planner {
         } else {
             self.loads.grow(job.source, job.length);
             self.loads.received(job.target, now);
-            let progress = if job.moving { &mut self.move_progress } else { &mut self.progress };
-            progress.note(job.source, job.length, now.saturating_duration_since(job.since), now);
+            let progress = if job.moving {
+                &mut self.move_progress
+            } else {
+                &mut self.progress
+            };
+            progress.note(
+                job.source,
+                job.length,
+                now.saturating_duration_since(job.since),
+                now,
+            );
             self.pauses.remove(&(job.chunk, job.target));
         }
         Some(job)
@@ -561,7 +654,15 @@ impl Planner {
     /// `node` has a bad copy of `chunk`, so it gets no new one for a long time, or until the bad one is known to be
     /// deleted.
     pub fn distrust(&mut self, chunk: ChunkId, node: NodeId, reason: &str, now: Instant) {
-        self.pause(chunk, node, &Cause { code: ErrorCode::Corrupt, message: reason.to_owned() }, now);
+        self.pause(
+            chunk,
+            node,
+            &Cause {
+                code: ErrorCode::Corrupt,
+                message: reason.to_owned(),
+            },
+            now,
+        );
         if let Some(pause) = self.pauses.get_mut(&(chunk, node)) {
             pause.until = now + self.settings.backoff_max;
         }
@@ -570,8 +671,18 @@ impl Planner {
     /// The target that was just chosen for `chunk` must delete an earlier copy first. Forgets the job, and chooses
     /// others until [`Planner::trust`] tells that the earlier copy is gone.
     pub fn avoid_target(&mut self, chunk: ChunkId, now: Instant) {
-        if let Some(job) = self.by_chunk.get(&chunk).copied().and_then(|id| self.remove(id)) {
-            self.distrust(chunk, job.target, "an earlier copy there is still being deleted", now);
+        if let Some(job) = self
+            .by_chunk
+            .get(&chunk)
+            .copied()
+            .and_then(|id| self.remove(id))
+        {
+            self.distrust(
+                chunk,
+                job.target,
+                "an earlier copy there is still being deleted",
+                now,
+            );
         }
     }
 
@@ -615,9 +726,17 @@ impl Planner {
         if !urgent && !self.has_capacity() {
             return Err(Verdict::Busy);
         }
-        let source = self.source(need.chunk, &redundancy, rng).ok_or(Verdict::Busy)?;
+        let source = self
+            .source(need.chunk, &redundancy, rng)
+            .ok_or(Verdict::Busy)?;
         let target = self.target(need, candidates, wanted, urgent, now, rng)?;
-        Ok(Route { source, target, copies, urgent, moving: false })
+        Ok(Route {
+            source,
+            target,
+            copies,
+            urgent,
+            moving: false,
+        })
     }
 
     /// The best target, or why there is none now.
@@ -632,15 +751,24 @@ impl Planner {
     ) -> Result<NodeId, Verdict> {
         let bytes = u64::from(need.length);
         let mut find = |ready: &dyn Fn(NodeId) -> Ready| {
-            let best = placement::target(candidates, &need.holders, bytes, wanted.reserve_bytes, ready, rng);
+            let best = placement::target(
+                candidates,
+                &need.holders,
+                bytes,
+                wanted.reserve_bytes,
+                ready,
+                rng,
+            );
             best.map(|(node, ready)| (node.id, ready))
         };
         let is_free = |node: NodeId| self.loads.can_receive(node, urgent);
-        let best = find(&|node| match is_free(node) && !self.is_paused(need.chunk, node, now) {
-            true => Ready::Now,
-            false if !urgent && self.is_soon_ready(need, node, now) => Ready::Soon,
-            false => Ready::No,
-        });
+        let best = find(
+            &|node| match is_free(node) && !self.is_paused(need.chunk, node, now) {
+                true => Ready::Now,
+                false if !urgent && self.is_soon_ready(need, node, now) => Ready::Soon,
+                false => Ready::No,
+            },
+        );
         let free = |node| if is_free(node) { Ready::Now } else { Ready::No };
         match best {
             Some((target, Ready::Now)) => Ok(target),
@@ -655,11 +783,16 @@ impl Planner {
     /// Makes the job of a chunk urgent if the chunk has become endangered since the job was planned. The source is told
     /// even if it already has the job, because the job may be waiting there behind many others.
     fn hasten(&mut self, need: &Need, candidates: &[Candidate], wanted: Wanted) {
-        let Some(id) = self.by_chunk.get(&need.chunk) else { return };
-        let Some(job) = self.jobs.get_mut(id).filter(|job| !job.urgent) else { return };
+        let Some(id) = self.by_chunk.get(&need.chunk) else {
+            return;
+        };
+        let Some(job) = self.jobs.get_mut(id).filter(|job| !job.urgent) else {
+            return;
+        };
         if Redundancy::of(need, candidates, wanted).urgent {
             self.loads.remove(job);
-            (job.urgent, job.issued) = (true, false);
+            job.urgent = true;
+            job.issued = false;
             self.loads.add(job);
         }
     }
@@ -667,24 +800,57 @@ impl Planner {
     fn insert(&mut self, need: &Need, route: Route, now: Instant) {
         self.counter += 1;
         let id = self.counter;
-        let Need { chunk, length, sha256, .. } = *need;
-        let Route { source, target, copies, urgent, moving } = route;
-        let (issued, made, lease) = (false, false, self.lease(need, target));
-        let job =
-            Job { id, chunk, length, sha256, source, target, copies, urgent, moving, issued, made, since: now, lease };
+        let Need {
+            chunk,
+            length,
+            sha256,
+            ..
+        } = *need;
+        let Route {
+            source,
+            target,
+            copies,
+            urgent,
+            moving,
+        } = route;
+        let issued = false;
+        let made = false;
+        let lease = self.lease(need, target);
+        let job = Job {
+            id,
+            chunk,
+            length,
+            sha256,
+            source,
+            target,
+            copies,
+            urgent,
+            moving,
+            issued,
+            made,
+            since: now,
+            lease,
+        };
         self.loads.add(&job);
         self.jobs.insert(id, job);
         self.by_chunk.insert(chunk, id);
         self.first_seen.remove(&chunk);
         self.moving += usize::from(moving);
-        let progress = if moving { &mut self.move_progress } else { &mut self.progress };
+        let progress = if moving {
+            &mut self.move_progress
+        } else {
+            &mut self.progress
+        };
         progress.begin(now);
     }
 
     /// Time for a copy on `target`. It doubles with each attempt that was too slow, because the only way there may be a
     /// bad link between two sites.
     fn lease(&self, need: &Need, target: NodeId) -> Duration {
-        let too_slow = self.pauses.get(&(need.chunk, target)).filter(|pause| pause.cause.code == ErrorCode::TimedOut);
+        let too_slow = self
+            .pauses
+            .get(&(need.chunk, target))
+            .filter(|pause| pause.cause.code == ErrorCode::TimedOut);
         let doublings = too_slow.map_or(0, |pause| pause.failures.min(LEASE_DOUBLINGS_MAX));
         self.settings.lease_of(need.length) * (1 << doublings)
     }
@@ -703,16 +869,31 @@ impl Planner {
     /// The source that failed least for this chunk, and of several the one with the least to send. The failures count
     /// longer than their pauses, because the way from one source to the only target may be cut for good. When all
     /// streams are in use, no further node becomes a source, except for urgent copies.
-    fn source<R: Rng>(&self, chunk: ChunkId, redundancy: &Redundancy<'_>, rng: &mut R) -> Option<NodeId> {
+    fn source<R: Rng>(
+        &self,
+        chunk: ChunkId,
+        redundancy: &Redundancy<'_>,
+        rng: &mut R,
+    ) -> Option<NodeId> {
         let urgent = redundancy.urgent;
         let no_more = !urgent && self.loads.sources() >= self.limits.streams_total as usize;
         redundancy
             .sources
             .iter()
-            .filter(|c| self.loads.can_send(c.id, urgent) && (!no_more || self.loads.has_jobs(c.id)))
+            .filter(|c| {
+                self.loads.can_send(c.id, urgent) && (!no_more || self.loads.has_jobs(c.id))
+            })
             .map(|c| {
-                let failures = self.pauses.get(&(chunk, c.id)).map_or(0, |pause| pause.failures);
-                (failures, self.loads.sending(c.id), rng.random::<u32>(), c.id)
+                let failures = self
+                    .pauses
+                    .get(&(chunk, c.id))
+                    .map_or(0, |pause| pause.failures);
+                (
+                    failures,
+                    self.loads.sending(c.id),
+                    rng.random::<u32>(),
+                    c.id,
+                )
             })
             .min()
             .map(|(.., id)| id)
@@ -728,12 +909,15 @@ impl Planner {
     fn note_lacking(&mut self, chunk: ChunkId, since: Instant, now: Instant) {
         if self.first_seen.len() < FIRST_SEEN_MAX || self.first_seen.contains_key(&chunk) {
             let (first, last) = self.first_seen.entry(chunk).or_insert((since, now));
-            (*first, *last) = ((*first).min(since), now);
+            *first = (*first).min(since);
+            *last = now;
         }
     }
 
     fn is_paused(&self, chunk: ChunkId, node: NodeId, now: Instant) -> bool {
-        self.pauses.get(&(chunk, node)).is_some_and(|pause| pause.until > now)
+        self.pauses
+            .get(&(chunk, node))
+            .is_some_and(|pause| pause.until > now)
     }
 
     /// Whether `node`, which cannot take a copy of this chunk now, will probably take one soon: it is receiving others,
@@ -741,7 +925,10 @@ impl Planner {
     fn is_soon_ready(&self, need: &Need, node: NodeId, now: Instant) -> bool {
         let patience = self.settings.lease_of(need.length) / WAIT_DIVISOR;
         let is_recent = |at: Instant| now.saturating_duration_since(at) < patience;
-        let pause = self.pauses.get(&(need.chunk, node)).filter(|pause| pause.until > now);
+        let pause = self
+            .pauses
+            .get(&(need.chunk, node))
+            .filter(|pause| pause.until > now);
         self.progress.lasts(now) < WAIT_MAX
             && !self.no_space.get(&node).copied().is_some_and(is_recent)
             && self.loads.receives_since(node).is_none_or(is_recent)
@@ -750,17 +937,35 @@ impl Planner {
 
     fn pause(&mut self, chunk: ChunkId, node: NodeId, cause: &Cause, now: Instant) {
         if self.pauses.len() >= PAUSES_MAX
-            && let Some(key) = self.pauses.iter().min_by_key(|(_, pause)| pause.until).map(|(key, _)| *key)
+            && let Some(key) = self
+                .pauses
+                .iter()
+                .min_by_key(|(_, pause)| pause.until)
+                .map(|(key, _)| *key)
         {
             self.pauses.remove(&key);
         }
-        let cause = Cause { code: cause.code, message: cause.message.chars().take(CAUSE_MAX).collect() };
-        let fresh = || Pause { until: now, failures: 0, last: now, sent: false, cause: cause.clone() };
+        let cause = Cause {
+            code: cause.code,
+            message: cause.message.chars().take(CAUSE_MAX).collect(),
+        };
+        let fresh = || Pause {
+            until: now,
+            failures: 0,
+            last: now,
+            sent: false,
+            cause: cause.clone(),
+        };
         let pause = self.pauses.entry((chunk, node)).or_insert_with(fresh);
-        let wait: Duration = self.settings.backoff.saturating_mul(1 << pause.failures.min(16));
+        let wait: Duration = self
+            .settings
+            .backoff
+            .saturating_mul(1 << pause.failures.min(16));
         pause.failures += 1;
         pause.until = now + wait.min(self.settings.backoff_max);
-        (pause.last, pause.sent, pause.cause) = (now, false, cause);
+        pause.last = now;
+        pause.sent = false;
+        pause.cause = cause;
     }
 }
 

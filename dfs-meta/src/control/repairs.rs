@@ -102,10 +102,23 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn repair_figures(&self, counters: &Counters) -> Result<Figures, RpcError> {
-        let made: Vec<_> = self.lead(|soft, _| soft.planner.jobs().filter(|job| job.made).cloned().collect())?;
+        let made: Vec<_> = self.lead(|soft, _| {
+            soft.planner
+                .jobs()
+                .filter(|job| job.made)
+                .cloned()
+                .collect()
+        })?;
         let recorded = self.inner.raft.peek(|state| {
-            let is_recorded = |job: &&Job| state.chunk(job.chunk).is_some_and(|c| c.replicas.contains(&job.target));
-            let lengths = made.iter().filter(is_recorded).map(|job| u64::from(job.length));
+            let is_recorded = |job: &&Job| {
+                state
+                    .chunk(job.chunk)
+                    .is_some_and(|c| c.replicas.contains(&job.target))
+            };
+            let lengths = made
+                .iter()
+                .filter(is_recorded)
+                .map(|job| u64::from(job.length));
             lengths.fold((0, 0), |(count, bytes), length| (count + 1, bytes + length))
         });
         let no_room = counters.lacking_copies > 0 && self.lacks_room()?;
@@ -127,8 +140,14 @@ impl Handle {
             }
             // Includes copies that are recorded but do not count as made yet. Without them the total would shrink for a
             // moment.
-            let rest = (counters.lacking_copies + recorded.0, counters.lacking_bytes + recorded.1);
-            figures.eta = soft.planner.time_left(rest.0, rest.1, now).filter(|_| !no_room);
+            let rest = (
+                counters.lacking_copies + recorded.0,
+                counters.lacking_bytes + recorded.1,
+            );
+            figures.eta = soft
+                .planner
+                .time_left(rest.0, rest.1, now)
+                .filter(|_| !no_room);
             figures
         })
     }
@@ -136,17 +155,32 @@ impl Handle {
     /// Whether a copy cannot be made because no node has room for it, although there are nodes without one.
     fn lacks_room(&self) -> Result<bool, RpcError> {
         let (chunks, nodes): (Vec<ChunkId>, Vec<Node>) = self.inner.raft.peek(|state| {
-            let chunks = state.under_replicated(Some(MISSING_CHUNKS_END)).take(ROOM_SAMPLE).map(|(_, chunk)| chunk);
-            (chunks.collect(), state.nodes().filter(|node| node.state() == NodeState::Alive).cloned().collect())
+            let chunks = state
+                .under_replicated(Some(MISSING_CHUNKS_END))
+                .take(ROOM_SAMPLE)
+                .map(|(_, chunk)| chunk);
+            (
+                chunks.collect(),
+                state
+                    .nodes()
+                    .filter(|node| node.state() == NodeState::Alive)
+                    .cloned()
+                    .collect(),
+            )
         });
         // A node whose disks have all failed lacks more than room.
         let takers: Vec<NodeId> = self.lead(|soft, now| {
-            let takers = nodes.iter().filter(|node| soft.figures(node, now).capacity_bytes > 0);
+            let takers = nodes
+                .iter()
+                .filter(|node| soft.figures(node, now).capacity_bytes > 0);
             takers.map(|node| node.id).collect()
         })?;
         let lacks_room = |queued: &Queued| match queued.verdict {
             Verdict::NoTarget => takers.iter().any(|node| !queued.holders.contains(node)),
-            Verdict::Paused => queued.failure.as_ref().is_some_and(|failure| failure.cause.code == ErrorCode::NoSpace),
+            Verdict::Paused => queued
+                .failure
+                .as_ref()
+                .is_some_and(|failure| failure.cause.code == ErrorCode::NoSpace),
             _ => false,
         };
         Ok(self.queued(&chunks)?.iter().any(lacks_room))
@@ -160,12 +194,18 @@ impl Handle {
         self.lead(|soft, _| {
             let mut loads: Vec<NodeLoad> = nodes
                 .iter()
-                .map(|node| NodeLoad { node: node.id, name: node.name.clone(), sending: (0, 0), receiving: (0, 0) })
+                .map(|node| NodeLoad {
+                    node: node.id,
+                    name: node.name.clone(),
+                    sending: (0, 0),
+                    receiving: (0, 0),
+                })
                 .collect();
             let mut add = |node: NodeId, of: fn(&mut NodeLoad) -> &mut (u64, u64), length: u32| {
                 if let Ok(at) = loads.binary_search_by_key(&node, |load| load.node) {
                     let (jobs, bytes) = of(&mut loads[at]);
-                    (*jobs, *bytes) = (*jobs + 1, *bytes + u64::from(length));
+                    *jobs = *jobs + 1;
+                    *bytes = *bytes + u64::from(length);
                 }
             };
             for job in soft.planner.jobs() {
@@ -198,7 +238,13 @@ impl Handle {
         let mut chunks: Vec<ChunkId> = self
             .inner
             .raft
-            .read(|state| state.under_replicated(after).take(limit + 1).map(|(_, chunk)| chunk).collect())
+            .read(|state| {
+                state
+                    .under_replicated(after)
+                    .take(limit + 1)
+                    .map(|(_, chunk)| chunk)
+                    .collect()
+            })
             .await?;
         let is_end = chunks.len() <= limit;
         chunks.truncate(limit);
@@ -221,19 +267,28 @@ impl Handle {
     pub async fn repair_now(&self, chunks: &[ChunkId]) -> Result<Begun, RpcError> {
         self.inner.raft.read(|_| ()).await?;
         let forgiven = self.lead(|soft, now| {
-            let (planner, trimmed) = (&mut soft.planner, &soft.trimmed);
-            planner.forgive(chunks, now, |chunk, node| trimmed.contains_key(&(node, chunk)))
+            let planner = &mut soft.planner;
+            let trimmed = &soft.trimmed;
+            planner.forgive(chunks, now, |chunk, node| {
+                trimmed.contains_key(&(node, chunk))
+            })
         })?;
         self.plan_these(chunks)?;
         self.plan_repairs()?;
-        Ok(Begun { forgiven, chunks: self.queued(chunks)? })
+        Ok(Begun {
+            forgiven,
+            chunks: self.queued(chunks)?,
+        })
     }
 
     /// Changes the limits of repair. Returns the limits that are now in force.
     ///
     /// # Errors
     /// `InvalidArgument`, or an error of [`crate::raft::Handle::propose`].
-    pub async fn change_repair_limits(&self, change: LimitChange) -> Result<RepairLimits, RpcError> {
+    pub async fn change_repair_limits(
+        &self,
+        change: LimitChange,
+    ) -> Result<RepairLimits, RpcError> {
         let limits = self.inner.raft.read(State::repair_limits).await?;
         let new = RepairLimits {
             streams_per_node: change.streams_per_node.unwrap_or(limits.streams_per_node),
@@ -242,10 +297,27 @@ impl Handle {
         };
         if new != limits {
             self.apply(Command::SetRepairLimits { limits: new }).await?;
-            let RepairLimits { streams_per_node, streams_total, bytes_per_s } = new;
-            tracing::info!(streams_per_node, streams_total, bytes_per_s, "limits of repair were changed");
-            self.setting_changed("repair-streams-per-node", limits.streams_per_node.into(), streams_per_node.into());
-            self.setting_changed("repair-streams-total", limits.streams_total.into(), streams_total.into());
+            let RepairLimits {
+                streams_per_node,
+                streams_total,
+                bytes_per_s,
+            } = new;
+            tracing::info!(
+                streams_per_node,
+                streams_total,
+                bytes_per_s,
+                "limits of repair were changed"
+            );
+            self.setting_changed(
+                "repair-streams-per-node",
+                limits.streams_per_node.into(),
+                streams_per_node.into(),
+            );
+            self.setting_changed(
+                "repair-streams-total",
+                limits.streams_total.into(),
+                streams_total.into(),
+            );
             self.setting_changed("repair-bytes-per-s", limits.bytes_per_s, bytes_per_s);
             self.inner.finished.notify_one();
         }
@@ -254,14 +326,22 @@ impl Handle {
 
     /// Plans the named chunks before all others.
     fn plan_these(&self, chunks: &[ChunkId]) -> Result<(), RpcError> {
-        let nodes: Vec<Node> = self.inner.raft.peek(|state| state.nodes().cloned().collect());
+        let nodes: Vec<Node> = self
+            .inner
+            .raft
+            .peek(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             let mut candidates = soft.candidates(&nodes, self.settings().placement_valid, now);
             self.inner.raft.peek(|state| {
                 let wanted = self.wanted(state);
                 soft.planner.begin_round(state.repair_limits(), now);
-                for chunk in chunks.iter().filter(|id| state.chunk(**id).is_some_and(|c| c.is_published())) {
-                    let Some(need) = runner::need(state, *chunk) else { continue };
+                for chunk in chunks
+                    .iter()
+                    .filter(|id| state.chunk(**id).is_some_and(|c| c.is_published()))
+                {
+                    let Some(need) = runner::need(state, *chunk) else {
+                        continue;
+                    };
                     runner::consider_chunk(soft, state, &need, &mut candidates, wanted, now);
                 }
             });
@@ -269,7 +349,10 @@ impl Handle {
     }
 
     fn queued(&self, chunks: &[ChunkId]) -> Result<Vec<Queued>, RpcError> {
-        let nodes: Vec<Node> = self.inner.raft.peek(|state| state.nodes().cloned().collect());
+        let nodes: Vec<Node> = self
+            .inner
+            .raft
+            .peek(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             let candidates = soft.candidates(&nodes, self.settings().placement_valid, now);
             self.inner.raft.peek(|state| {
@@ -277,7 +360,9 @@ impl Handle {
                 let explain = |id: &ChunkId| {
                     let found = state.chunk(*id)?;
                     let need: Need = runner::need(state, *id)?;
-                    let verdict = soft.planner.explain(&need, &candidates, wanted, now, &mut soft.rng);
+                    let verdict =
+                        soft.planner
+                            .explain(&need, &candidates, wanted, now, &mut soft.rng);
                     Some(Queued {
                         chunk: *id,
                         length: found.length,

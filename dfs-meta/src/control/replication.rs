@@ -31,23 +31,39 @@ impl Handle {
         write_quorum: u32,
         dry_run: bool,
     ) -> Result<(fsm::Settings, Prospect), RpcError> {
-        let read = self
-            .inner
-            .raft
-            .read(|state| (state.settings(), state.counters(), state.nodes().cloned().collect::<Vec<Node>>()));
+        let read = self.inner.raft.read(|state| {
+            (
+                state.settings(),
+                state.counters(),
+                state.nodes().cloned().collect::<Vec<Node>>(),
+            )
+        });
         let (before, counters, nodes) = read.await?;
         let after = before
             .with_copies(replication, write_quorum)
             .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
         let window = self.settings().placement_valid;
         let candidates = self.lead(|soft, now| soft.candidates(&nodes, window, now))?;
-        let held = |id| nodes.iter().find(|node| node.id == id).map_or(0, |node| node.chunk_bytes);
+        let held = |id| {
+            nodes
+                .iter()
+                .find(|node| node.id == id)
+                .map_or(0, |node| node.chunk_bytes)
+        };
         let prospect = prospect(before, after, &counters, &candidates, held, self.settings())?;
         if dry_run || after == before {
             return Ok((before, prospect));
         }
-        self.apply(Command::SetReplication { replication, write_quorum }).await?;
-        tracing::info!(replication, write_quorum, "the number of copies or the write quorum was changed");
+        self.apply(Command::SetReplication {
+            replication,
+            write_quorum,
+        })
+        .await?;
+        tracing::info!(
+            replication,
+            write_quorum,
+            "the number of copies or the write quorum was changed"
+        );
         // Plan the copies now, not in the next round.
         self.inner.finished.notify_one();
         Ok((after, prospect))
@@ -64,7 +80,11 @@ fn prospect(
     settings: &Settings,
 ) -> Result<Prospect, RpcError> {
     let refused = |message| Err(RpcError::new(ErrorCode::NotPermitted, message));
-    let fsm::Settings { replication, write_quorum, .. } = after;
+    let fsm::Settings {
+        replication,
+        write_quorum,
+        ..
+    } = after;
     let in_service = || candidates.iter().filter(|c| c.state == NodeState::Alive);
     let nodes = in_service().count();
     let are_there = match nodes {
@@ -72,11 +92,15 @@ fn prospect(
         _ => format!("{nodes} storage nodes are alive and in service"),
     };
     if write_quorum > before.write_quorum && write_quorum as usize > nodes {
-        return refused(format!("{are_there}: with a write quorum of {write_quorum}, every write would fail"));
+        return refused(format!(
+            "{are_there}: with a write quorum of {write_quorum}, every write would fail"
+        ));
     }
     let room = |c: &Candidate| {
         let spare = c.capacity_bytes / 1000 * settings.trash_spare + settings.reserve_bytes;
-        c.capacity_bytes.saturating_sub(c.used_bytes).saturating_sub(spare)
+        c.capacity_bytes
+            .saturating_sub(c.used_bytes)
+            .saturating_sub(spare)
     };
     let room_bytes = in_service().map(room).fold(0, u64::saturating_add);
     // Surplus copies may be there from an earlier number, so what counts is whether everything fits in the end. A node
@@ -93,23 +117,45 @@ fn prospect(
     }
     let mut warnings = Vec::new();
     if replication as usize > nodes {
-        warnings.push(format!("{are_there}: chunks lack copies until there are {replication}"));
+        warnings.push(format!(
+            "{are_there}: chunks lack copies until there are {replication}"
+        ));
     }
     if write_quorum > 1 && write_quorum as usize == nodes {
-        warnings.push(format!("all {nodes} storage nodes are needed for writes, which wait while one restarts"));
+        warnings.push(format!(
+            "all {nodes} storage nodes are needed for writes, which wait while one restarts"
+        ));
     }
     if replication == 1 {
-        warnings.push("there is one copy of everything: a disk that fails takes parts of files with it".to_owned());
+        warnings.push(
+            "there is one copy of everything: a disk that fails takes parts of files with it"
+                .to_owned(),
+        );
     }
-    Ok(Prospect { copy_bytes: bytes_to_copy(replication, counters), room_bytes, warnings })
+    Ok(Prospect {
+        copy_bytes: bytes_to_copy(replication, counters),
+        room_bytes,
+        warnings,
+    })
 }
 
 /// What lacks until every chunk has so many copies.
 fn bytes_to_copy(copies: u32, counters: &Counters) -> u64 {
-    let lacks = |(live, figure): (u64, &Figure)| u64::from(copies).saturating_sub(live).saturating_mul(figure.bytes);
+    let lacks = |(live, figure): (u64, &Figure)| {
+        u64::from(copies)
+            .saturating_sub(live)
+            .saturating_mul(figure.bytes)
+    };
     // Chunks without a live copy cannot be copied.
-    let current = (0..).zip(&counters.by_live).skip(1).map(lacks).fold(0, u64::saturating_add);
-    let trash = counters.trash_bytes.saturating_mul(copies.into()).saturating_sub(counters.trash_copy_bytes);
+    let current = (0..)
+        .zip(&counters.by_live)
+        .skip(1)
+        .map(lacks)
+        .fold(0, u64::saturating_add);
+    let trash = counters
+        .trash_bytes
+        .saturating_mul(copies.into())
+        .saturating_sub(counters.trash_copy_bytes);
     current.saturating_add(trash)
 }
 
@@ -141,41 +187,85 @@ mod tests {
         (stored, held): (u64, u64),
         nodes: &[Candidate],
     ) -> Result<Prospect, ErrorCode> {
-        let settings = |(replication, write_quorum)| fsm::Settings { replication, write_quorum, ..Default::default() };
-        let counters = Counters { published_bytes: stored, ..Default::default() };
-        let prospect = prospect(settings(from), settings(to), &counters, nodes, |_| held, &Settings::default());
+        let settings = |(replication, write_quorum)| fsm::Settings {
+            replication,
+            write_quorum,
+            ..Default::default()
+        };
+        let counters = Counters {
+            published_bytes: stored,
+            ..Default::default()
+        };
+        let prospect = prospect(
+            settings(from),
+            settings(to),
+            &counters,
+            nodes,
+            |_| held,
+            &Settings::default(),
+        );
         prospect.map_err(|error| error.code)
     }
 
-    fn change(from: (u32, u32), to: (u32, u32), stored: u64, nodes: &[Candidate]) -> Result<Prospect, ErrorCode> {
+    fn change(
+        from: (u32, u32),
+        to: (u32, u32),
+        stored: u64,
+        nodes: &[Candidate],
+    ) -> Result<Prospect, ErrorCode> {
         change_with(from, to, (stored, 0), nodes)
     }
 
     #[test]
     fn what_would_stop_all_writes_or_does_not_fit_is_refused() {
         let all = nodes(3);
-        assert_eq!(change((1, 1), (3, 2), 1, &all[..1]), Err(ErrorCode::NotPermitted));
-        assert!(change((3, 3), (3, 2), 1, &all[..1]).is_ok(), "better than now");
+        assert_eq!(
+            change((1, 1), (3, 2), 1, &all[..1]),
+            Err(ErrorCode::NotPermitted)
+        );
+        assert!(
+            change((3, 3), (3, 2), 1, &all[..1]).is_ok(),
+            "better than now"
+        );
         assert!(change((2, 2), (3, 2), 950, &all).is_ok());
-        assert_eq!(change((2, 2), (3, 2), 951, &all), Err(ErrorCode::NotPermitted));
-        assert!(change_with((1, 1), (3, 2), (1800, 900), &all).is_ok(), "the copies are still there");
+        assert_eq!(
+            change((2, 2), (3, 2), 951, &all),
+            Err(ErrorCode::NotPermitted)
+        );
+        assert!(
+            change_with((1, 1), (3, 2), (1800, 900), &all).is_ok(),
+            "the copies are still there"
+        );
         let mut unequal = nodes(2);
         unequal[0].capacity_bytes = 10_000;
-        assert_eq!(change((1, 1), (2, 1), 1000, &unequal), Err(ErrorCode::NotPermitted), "each takes one copy");
+        assert_eq!(
+            change((1, 1), (2, 1), 1000, &unequal),
+            Err(ErrorCode::NotPermitted),
+            "each takes one copy"
+        );
     }
 
     #[test]
     fn what_lacks_is_to_be_copied() {
-        let mut counters = Counters { trash_bytes: 10, trash_copy_bytes: 20, ..Default::default() };
+        let mut counters = Counters {
+            trash_bytes: 10,
+            trash_copy_bytes: 20,
+            ..Default::default()
+        };
         for (live, bytes) in [(0, 1000), (1, 100), (2, 7)] {
             counters.by_live[live].bytes = bytes;
         }
-        assert_eq!([1, 2, 3].map(|copies| bytes_to_copy(copies, &counters)), [0, 100, 217]);
+        assert_eq!(
+            [1, 2, 3].map(|copies| bytes_to_copy(copies, &counters)),
+            [0, 100, 217]
+        );
     }
 
     #[test]
     fn what_is_risky_comes_with_a_warning() {
-        let warnings = |to, nodes: &[Candidate]| change((2, 1), to, 0, nodes).map(|prospect| prospect.warnings.len());
+        let warnings = |to, nodes: &[Candidate]| {
+            change((2, 1), to, 0, nodes).map(|prospect| prospect.warnings.len())
+        };
         let all = nodes(3);
         assert_eq!(warnings((3, 2), &all), Ok(0));
         assert_eq!(warnings((4, 2), &all), Ok(1), "too few nodes");

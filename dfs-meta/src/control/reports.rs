@@ -50,15 +50,25 @@ impl Handle {
         if receipts.is_empty() {
             return Ok(());
         }
-        let (holders, files): (Vec<_>, Vec<_>) =
-            receipts.iter().map(|r| ((r.chunk, r.replicas.clone()), (r.chunk, r.file))).unzip();
+        let (holders, files): (Vec<_>, Vec<_>) = receipts
+            .iter()
+            .map(|r| ((r.chunk, r.replicas.clone()), (r.chunk, r.file)))
+            .unzip();
         let reply = self.apply(Command::CommitChunks { receipts }).await?;
         crash::point(Point::ReceiptsApplied);
-        let Reply::Chunks { skipped } = reply else { return Ok(()) };
+        let Reply::Chunks { skipped } = reply else {
+            return Ok(());
+        };
         // Their version is neither pending nor published: a writer that gave up has left them behind.
         self.lead(|soft, now| {
-            for ((chunk, replicas), (_, file)) in holders.iter().zip(&files).filter(|((c, _), _)| skipped.contains(c)) {
-                replicas.iter().for_each(|node| soft.unknown.note(*node, *chunk, *file, now));
+            for ((chunk, replicas), (_, file)) in holders
+                .iter()
+                .zip(&files)
+                .filter(|((c, _), _)| skipped.contains(c))
+            {
+                replicas
+                    .iter()
+                    .for_each(|node| soft.unknown.note(*node, *chunk, *file, now));
             }
         })
     }
@@ -76,19 +86,34 @@ impl Handle {
     ) -> Result<(), RpcError> {
         self.lead(|soft, now| {
             let made = results.iter().filter(|result| result.failure.is_none());
-            soft.planner.hear(source, made.map(|result| result.job), arrived_bytes, now);
+            soft.planner
+                .hear(source, made.map(|result| result.job), arrived_bytes, now);
         })?;
         // This includes jobs that this leader does not know, because their copies exist. If a chunk is no longer
         // referenced, the inventory finds its new copy.
-        let replicas: Vec<_> = results.iter().filter(|r| r.failure.is_none()).map(|r| (r.chunk, r.target)).collect();
+        let replicas: Vec<_> = results
+            .iter()
+            .filter(|r| r.failure.is_none())
+            .map(|r| (r.chunk, r.target))
+            .collect();
         if !replicas.is_empty() {
             let before = self.copies_before(&results, &replicas)?;
-            self.lead(|soft, _| replicas.iter().for_each(|(chunk, target)| soft.lost.is_back(*target, *chunk)))?;
+            self.lead(|soft, _| {
+                replicas
+                    .iter()
+                    .for_each(|(chunk, target)| soft.lost.is_back(*target, *chunk))
+            })?;
             crash::point(Point::RepairHeard);
             self.apply(Command::ReplicasAdded { replicas }).await?;
             let now_ns = unix_now_ns();
             for (live, bytes) in before {
-                self.record_event(Fact::RepairProgress { live, chunks: 1, bytes, from_ns: now_ns, to_ns: now_ns });
+                self.record_event(Fact::RepairProgress {
+                    live,
+                    chunks: 1,
+                    bytes,
+                    from_ns: now_ns,
+                    to_ns: now_ns,
+                });
             }
             // After the events, because the last job also reports the end of the repair. Before anything that takes
             // time, because copies that are no longer missing must count as made.
@@ -113,7 +138,9 @@ impl Handle {
     ) -> Result<Vec<(u32, u64)>, RpcError> {
         let (moved, urgent) = self.lead(|soft, _| {
             let of = |is_one: fn(&Job) -> bool| -> BTreeSet<ChunkId> {
-                let of_these = results.iter().filter(|result| soft.planner.job(result.job).is_some_and(is_one));
+                let of_these = results
+                    .iter()
+                    .filter(|result| soft.planner.job(result.job).is_some_and(is_one));
                 of_these.map(|result| result.chunk).collect()
             };
             (of(|job| job.moving), of(|job| job.urgent))
@@ -121,37 +148,72 @@ impl Handle {
         Ok(self.inner.raft.peek(|state| {
             // An urgent chunk has at most one copy that is certain to be readable, however many copies silent nodes
             // have.
-            let left = |chunk: &ChunkId, live: u32| if urgent.contains(chunk) { live.min(1) } else { live };
+            let left = |chunk: &ChunkId, live: u32| {
+                if urgent.contains(chunk) {
+                    live.min(1)
+                } else {
+                    live
+                }
+            };
             let record = |(chunk, target): &(ChunkId, NodeId)| {
                 // The target may already have reported the new copy itself.
-                let before = |c: &crate::fsm::Chunk| c.live().saturating_sub(u32::from(c.replicas.contains(target)));
-                state.chunk(*chunk).map(|c| (left(chunk, before(c)), u64::from(c.length)))
+                let before = |c: &crate::fsm::Chunk| {
+                    c.live()
+                        .saturating_sub(u32::from(c.replicas.contains(target)))
+                };
+                state
+                    .chunk(*chunk)
+                    .map(|c| (left(chunk, before(c)), u64::from(c.length)))
             };
             // Moves are recorded when the old copy is gone.
-            replicas.iter().filter(|(chunk, _)| !moved.contains(chunk)).filter_map(record).collect()
+            replicas
+                .iter()
+                .filter(|(chunk, _)| !moved.contains(chunk))
+                .filter_map(record)
+                .collect()
         }))
     }
 
-    async fn repair_failed(&self, source: NodeId, result: &RepairResult, cause: &Cause) -> Result<(), RpcError> {
+    async fn repair_failed(
+        &self,
+        source: NodeId,
+        result: &RepairResult,
+        cause: &Cause,
+    ) -> Result<(), RpcError> {
         let RepairResult { chunk, target, .. } = *result;
         let Cause { code, message } = cause;
         if *code == ErrorCode::ChunkMissing {
             let recorded = |c: &crate::fsm::Chunk| c.replicas.contains(&source);
-            if self.inner.raft.peek(|state| state.chunk(chunk).is_some_and(recorded)) {
-                self.lose(source, vec![chunk], "a repair found nothing to copy").await?;
+            if self
+                .inner
+                .raft
+                .peek(|state| state.chunk(chunk).is_some_and(recorded))
+            {
+                self.lose(source, vec![chunk], "a repair found nothing to copy")
+                    .await?;
             }
             return Ok(());
         }
         tracing::info!(%chunk, %source, %target, %code, message, "repair failed, it is tried again");
         let reason = format!("{code}: {message}");
-        self.record_event(Fact::RepairFailed { chunk, source, target, reason, failures: 1 });
+        self.record_event(Fact::RepairFailed {
+            chunk,
+            source,
+            target,
+            reason,
+            failures: 1,
+        });
         Ok(())
     }
 
-    fn finish_jobs<'a>(&self, results: impl Iterator<Item = &'a RepairResult>) -> Result<(), RpcError> {
+    fn finish_jobs<'a>(
+        &self,
+        results: impl Iterator<Item = &'a RepairResult>,
+    ) -> Result<(), RpcError> {
         self.lead(|soft, now| {
             for result in results {
-                soft.planner.finish(result.job, result.failure.as_ref(), now);
+                soft.planner
+                    .finish(result.job, result.failure.as_ref(), now);
             }
         })
     }
@@ -162,10 +224,20 @@ impl Handle {
     /// # Errors
     /// The errors of [`crate::raft::Handle::read`].
     pub async fn bad_copy(&self, bad: BadCopy) -> Result<(), RpcError> {
-        let BadCopy { chunk, node, reason, missing } = bad;
+        let BadCopy {
+            chunk,
+            node,
+            reason,
+            missing,
+        } = bad;
         let is_recorded = |c: &crate::fsm::Chunk| c.replicas.contains(&node);
         // A copy that is not recorded was reported before, or by a client with an outdated layout.
-        if self.inner.raft.read(|state| state.chunk(chunk).is_some_and(is_recorded)).await? {
+        if self
+            .inner
+            .raft
+            .read(|state| state.chunk(chunk).is_some_and(is_recorded))
+            .await?
+        {
             let is_news = self.lead(|soft, now| soft.checks.report(node, chunk, &reason, now))?;
             if is_news {
                 tracing::info!(%chunk, %node, reason, missing, "a copy was reported as bad; its node is asked");

@@ -49,7 +49,11 @@ const SURPLUS_SAMPLE: usize = 1024;
 
 /// Runs the control loops until `cancel`. They are idle while this node does not lead.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
-    tokio::join!(run_rounds(&handle, &cancel), handle.propose_events(&cancel), handle.propose_recounts(&cancel));
+    tokio::join!(
+        run_rounds(&handle, &cancel),
+        handle.propose_events(&cancel),
+        handle.propose_recounts(&cancel)
+    );
 }
 
 async fn run_rounds(handle: &Handle, cancel: &CancellationToken) {
@@ -91,13 +95,21 @@ async fn run_rounds(handle: &Handle, cancel: &CancellationToken) {
 
 impl Handle {
     fn observe(&self, leadership: &mut watch::Receiver<Leadership>) {
-        let Leadership { is_leader, term, leader } = leadership.borrow_and_update().clone();
+        let Leadership {
+            is_leader,
+            term,
+            leader,
+        } = leadership.borrow_and_update().clone();
         if is_leader {
             // Create the soft state now, so that grace periods start now.
             if self.lead(|_, _| ()).is_ok() {
                 tracing::info!(term, "control loops start");
                 if let Some(me) = leader {
-                    self.record_event(Fact::LeaderChanged { raft_id: me.raft_id, name: me.name, term });
+                    self.record_event(Fact::LeaderChanged {
+                        raft_id: me.raft_id,
+                        name: me.name,
+                        term,
+                    });
                 }
             }
         } else {
@@ -109,7 +121,10 @@ impl Handle {
         if !self.inner.leadership.borrow().is_leader {
             return Ok(());
         }
-        let nodes: Vec<Node> = self.inner.raft.peek(|state| state.nodes().cloned().collect());
+        let nodes: Vec<Node> = self
+            .inner
+            .raft
+            .peek(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             soft.settle(&nodes, self.settings(), now);
             if !soft.losses.is_empty() {
@@ -140,25 +155,38 @@ impl Handle {
                 if soft.locks.retain(|id| state.session(id).is_some()) {
                     self.inner.unlocked.of_any();
                 }
-                soft.sessions.expired(state.sessions().map(|session| session.id), now)
+                soft.sessions
+                    .expired(state.sessions().map(|session| session.id), now)
             })
         })?;
         if expired.is_empty() {
             return Ok(());
         }
         for session in &expired {
-            let who = self.inner.raft.peek(|state| state.session(*session).map(|s| s.description.clone()));
+            let who = self
+                .inner
+                .raft
+                .peek(|state| state.session(*session).map(|s| s.description.clone()));
             tracing::info!(%session, client = who.unwrap_or_default(), "session was not renewed, it ends");
         }
-        let left: Vec<_> =
-            self.inner.raft.peek(|state| expired.iter().flat_map(|id| state.held_by_session(*id)).collect());
-        self.apply(Command::ExpireSessions { sessions: expired.clone() }).await?;
+        let left: Vec<_> = self.inner.raft.peek(|state| {
+            expired
+                .iter()
+                .flat_map(|id| state.held_by_session(*id))
+                .collect()
+        });
+        self.apply(Command::ExpireSessions {
+            sessions: expired.clone(),
+        })
+        .await?;
         self.left_behind(left);
         self.lead(|soft, _| {
             if soft.locks.retain(|session| !expired.contains(&session)) {
                 self.inner.unlocked.of_any();
             }
-            expired.into_iter().for_each(|session| soft.sessions.closed(session));
+            expired
+                .into_iter()
+                .for_each(|session| soft.sessions.closed(session));
         })
     }
 
@@ -190,10 +218,20 @@ impl Handle {
                 soft.planner.begin_round(state.repair_limits(), now);
                 let wanted = self.wanted(state);
                 let mut consider = |soft: &mut Soft, chunk: ChunkId| {
-                    Some(consider_chunk(soft, state, &need(state, chunk)?, &mut candidates, wanted, now))
+                    Some(consider_chunk(
+                        soft,
+                        state,
+                        &need(state, chunk)?,
+                        &mut candidates,
+                        wanted,
+                        now,
+                    ))
                 };
-                let suspects: Vec<NodeId> =
-                    state.nodes().filter(|n| n.state() == NodeState::Suspect).map(|n| n.id).collect();
+                let suspects: Vec<NodeId> = state
+                    .nodes()
+                    .filter(|n| n.state() == NodeState::Suspect)
+                    .map(|n| n.id)
+                    .collect();
                 let repair_window = self.settings().repair.window;
                 let is_due = soft
                     .cursors
@@ -203,7 +241,13 @@ impl Handle {
                     soft.cursors.suspects_at = Some(now);
                     // First the chunks with one copy, then those with only one copy on a node that is not suspect, then
                     // the rest.
-                    scan_window(soft, state, (MISSING_CHUNKS_END, 1), repair_window, &mut consider);
+                    scan_window(
+                        soft,
+                        state,
+                        (MISSING_CHUNKS_END, 1),
+                        repair_window,
+                        &mut consider,
+                    );
                     scan_suspects(soft, state, &suspects, &mut consider);
                 }
                 scan_under_replicated(soft, state, repair_window, &mut consider);
@@ -216,11 +260,26 @@ impl Handle {
                     && (!may_endanger(&suspects, state) || soft.planner.has_rested(now))
                     && let Some(made) = soft.planner.end_of_repair()
                 {
-                    let repair::progress::Made { chunks, bytes, took } = made;
-                    tracing::info!(copies = chunks, bytes, ?took, "every chunk has all its copies again");
+                    let repair::progress::Made {
+                        chunks,
+                        bytes,
+                        took,
+                    } = made;
+                    tracing::info!(
+                        copies = chunks,
+                        bytes,
+                        ?took,
+                        "every chunk has all its copies again"
+                    );
                     let to_ns = self.inner.raft.now_ns();
-                    let from_ns = to_ns.saturating_sub(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
-                    self.record_event(Fact::RepairDone { chunks, bytes, from_ns, to_ns });
+                    let from_ns =
+                        to_ns.saturating_sub(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
+                    self.record_event(Fact::RepairDone {
+                        chunks,
+                        bytes,
+                        from_ns,
+                        to_ns,
+                    });
                 }
             });
         })?;
@@ -252,7 +311,10 @@ impl Handle {
         }
         let mut lacking = self.space_lacking()?;
         for _ in 0..BATCHES_MAX {
-            let (file_ids, bytes) = self.inner.raft.peek(|state| oldest_trash(state, lacking, batch));
+            let (file_ids, bytes) = self
+                .inner
+                .raft
+                .peek(|state| oldest_trash(state, lacking, batch));
             if file_ids.is_empty() {
                 break;
             }
@@ -261,11 +323,17 @@ impl Handle {
                 bytes,
                 "space is short: deleting the oldest trash before its retention ends"
             );
-            if let Reply::TrashDropped { versions, bytes } = self.apply(Command::DropTrash { file_ids }).await? {
+            if let Reply::TrashDropped { versions, bytes } =
+                self.apply(Command::DropTrash { file_ids }).await?
+            {
                 crash::point(Point::TrashDropped);
                 self.lead(|soft, now| soft.trash_given_up(versions, now))?;
                 let reason = "space was short".to_owned();
-                self.record_event(Fact::TrashFreedEarly { versions, bytes, reason });
+                self.record_event(Fact::TrashFreedEarly {
+                    versions,
+                    bytes,
+                    reason,
+                });
             }
             lacking = lacking.saturating_sub(bytes);
         }
@@ -278,7 +346,8 @@ impl Handle {
         let raft = &self.inner.raft;
         let is_due = raft.now_ns().saturating_sub(raft.applied_ns()) > LEAP_MIN_NS / 2;
         if is_due && raft.peek(State::oldest_removal_ns).is_some() {
-            self.apply(Command::RecordEvents { facts: Vec::new() }).await?;
+            self.apply(Command::RecordEvents { facts: Vec::new() })
+                .await?;
         }
         Ok(())
     }
@@ -288,7 +357,9 @@ impl Handle {
     fn time(&self) -> Result<Option<garbage::Time>, RpcError> {
         let raft = &self.inner.raft;
         // If the clock has just leapt, the state does not know it yet.
-        let now_ns = raft.now_ns().min(raft.applied_ns().saturating_add(LEAP_MIN_NS));
+        let now_ns = raft
+            .now_ns()
+            .min(raft.applied_ns().saturating_add(LEAP_MIN_NS));
         let ahead_ns = self.lead(|soft, now| {
             soft.watch_clock(raft.now_ns(), now);
             raft.peek(|state| soft.ahead_ns(state.nodes(), now_ns, now))
@@ -313,13 +384,26 @@ impl Handle {
                 }
                 let lacking = shortage(soft, state, settings, settings.trash_spare, now);
                 // Suspect nodes count here, because they also count in the shortage.
-                let deletes = |id| state.node(id).is_some_and(|node| node.health != Health::Dead);
-                let doomed: u64 = state.doomed_on().filter(|(node, _)| deletes(*node)).map(|(_, on)| on.bytes).sum();
-                let pinned = soft.pinned.bytes.saturating_mul(state.settings().replication.into());
+                let deletes = |id| {
+                    state
+                        .node(id)
+                        .is_some_and(|node| node.health != Health::Dead)
+                };
+                let doomed: u64 = state
+                    .doomed_on()
+                    .filter(|(node, _)| deletes(*node))
+                    .map(|(_, on)| on.bytes)
+                    .sum();
+                let pinned = soft
+                    .pinned
+                    .bytes
+                    .saturating_mul(state.settings().replication.into());
                 let garbage = state.counters().garbage_copy_bytes.saturating_sub(pinned);
                 let lacking = lacking.saturating_sub(garbage).saturating_sub(doomed);
                 // Some room must be left for what is written until the surplus copies are gone.
-                if lacking == 0 || shortage(soft, state, settings, settings.trash_spare / 5, now) > 0 {
+                if lacking == 0
+                    || shortage(soft, state, settings, settings.trash_spare / 5, now) > 0
+                {
                     return lacking;
                 }
                 lacking.saturating_sub(state.surplus_bytes(SURPLUS_SAMPLE))
@@ -329,7 +413,10 @@ impl Handle {
 
     /// The requirements that repair has to meet for every chunk.
     pub(super) fn wanted(&self, state: &State) -> Wanted {
-        Wanted { replication: state.settings().replication as usize, reserve_bytes: self.settings().reserve_bytes }
+        Wanted {
+            replication: state.settings().replication as usize,
+            reserve_bytes: self.settings().reserve_bytes,
+        }
     }
 
     /// Starts to trim chunks with too many copies, if their nodes have been stable for the grace time. Does nothing after
@@ -340,14 +427,23 @@ impl Handle {
         }
         let window = self.settings().placement_valid;
         let grace = self.settings().trim_grace;
-        let rested_since = self.inner.raft.now_ns().saturating_sub(i64::try_from(grace.as_nanos()).unwrap_or(i64::MAX));
+        let rested_since = self
+            .inner
+            .raft
+            .now_ns()
+            .saturating_sub(i64::try_from(grace.as_nanos()).unwrap_or(i64::MAX));
         self.lead(|soft, now| {
             if now.saturating_duration_since(soft.since) < grace || !soft.trimmer.has_room() {
                 return;
             }
-            let is_at_rest =
-                |node: &&Node| node.since_ns <= rested_since && soft.disks.are_at_rest(node.id, grace, now);
-            let at_rest: HashSet<NodeId> = nodes.iter().filter(is_at_rest).map(|node| node.id).collect();
+            let is_at_rest = |node: &&Node| {
+                node.since_ns <= rested_since && soft.disks.are_at_rest(node.id, grace, now)
+            };
+            let at_rest: HashSet<NodeId> = nodes
+                .iter()
+                .filter(is_at_rest)
+                .map(|node| node.id)
+                .collect();
             self.inner.raft.peek(|state| {
                 if state.counters().over_replicated == 0 {
                     return;
@@ -357,12 +453,23 @@ impl Handle {
                 let mut last = None;
                 let mut looked = 0;
                 for id in state.over_replicated(soft.trimmer.cursor).take(TRIM_WINDOW) {
-                    (last, looked) = (Some(id), looked + 1);
-                    let Some(chunk) = state.chunk(id) else { continue };
-                    let is_busy = soft.planner.is_in_work(id) || soft.is_trimmed(id, &chunk.replicas);
+                    last = Some(id);
+                    looked = looked + 1;
+                    let Some(chunk) = state.chunk(id) else {
+                        continue;
+                    };
+                    let is_busy =
+                        soft.planner.is_in_work(id) || soft.is_trimmed(id, &chunk.replicas);
                     if !is_busy && chunk.replicas.iter().all(|node| at_rest.contains(node)) {
                         let moved_from = soft.rebalancer.of(id).map(|moved| moved.from);
-                        soft.trimmer.consider(id, &chunk.replicas, &candidates, wanted, now, moved_from);
+                        soft.trimmer.consider(
+                            id,
+                            &chunk.replicas,
+                            &candidates,
+                            wanted,
+                            now,
+                            moved_from,
+                        );
                     }
                 }
                 soft.trimmer.cursor = last.filter(|_| looked == TRIM_WINDOW);
@@ -384,7 +491,9 @@ impl Handle {
 
     async fn release_batch(&self) -> Result<usize, RpcError> {
         let settings = self.settings();
-        let Some(time) = self.time()? else { return Ok(0) };
+        let Some(time) = self.time()? else {
+            return Ok(0);
+        };
         let file_ids = self.lead(|soft, now| {
             self.inner.raft.peek(|state| {
                 if state.garbage().next().is_none() {
@@ -395,11 +504,19 @@ impl Handle {
                 // one renewal is enough.
                 let is_short = shortage(soft, state, settings, settings.trash_spare, now) > 0;
                 let gate = Gate {
-                    grace: if is_short { settings.gc_grace.min(settings.renewal) } else { settings.gc_grace },
+                    grace: if is_short {
+                        settings.gc_grace.min(settings.renewal)
+                    } else {
+                        settings.gc_grace
+                    },
                     led_for: now.saturating_duration_since(soft.steady_since),
                     settle: settings.renewal * 2,
-                    all_pins_heard: soft.sessions.all_heard(state.sessions().map(|session| session.id)),
-                    unheard: soft.sessions.silence(state.sessions().map(|session| session.id), now),
+                    all_pins_heard: soft
+                        .sessions
+                        .all_heard(state.sessions().map(|session| session.id)),
+                    unheard: soft
+                        .sessions
+                        .silence(state.sessions().map(|session| session.id), now),
                 };
                 let mut held = Pinned::default();
                 let is_pinned = |since, file| {
@@ -410,10 +527,14 @@ impl Handle {
                     is_pinned
                 };
                 let aged = state.aged(state.garbage(), time.now_ns, gate.kept_ns());
-                let found = garbage::releasable(aged, gate, time, is_pinned, settings.release_batch);
+                let found =
+                    garbage::releasable(aged, gate, time, is_pinned, settings.release_batch);
                 soft.pinned = held;
                 let copies = u64::from(state.settings().replication);
-                let bytes: u64 = found.iter().filter_map(|file| state.version_size(*file)).sum();
+                let bytes: u64 = found
+                    .iter()
+                    .filter_map(|file| state.version_size(*file))
+                    .sum();
                 if is_short && super::is_room(state.settings(), bytes * copies) {
                     soft.space_comes(now);
                 }
@@ -436,17 +557,26 @@ impl Handle {
         let due = self.lead(|soft, now| soft.unknown.take_due(grace, UNKNOWN_BATCH, now))?;
         let mut found = Vec::new();
         let mut doom: Vec<Due> = Vec::new();
-        let (mut settled, mut written) = (Vec::new(), Vec::new());
+        let mut settled = Vec::new();
+        let mut written = Vec::new();
         self.inner.raft.peek(|state| {
             // After a restore, these may be chunks that were written since the backup.
             let kept = state.restored().is_some();
             for due in due {
                 match state.chunk(due.chunk) {
-                    _ if !state.node(due.node).is_some_and(Node::is_member) => settled.push((due.node, due.chunk)),
-                    Some(chunk) if chunk.replicas.contains(&due.node) => settled.push((due.node, due.chunk)),
+                    _ if !state.node(due.node).is_some_and(Node::is_member) => {
+                        settled.push((due.node, due.chunk))
+                    }
+                    Some(chunk) if chunk.replicas.contains(&due.node) => {
+                        settled.push((due.node, due.chunk))
+                    }
                     Some(_) => found.push((due.chunk, due.node)),
-                    None if state.is_doomed(due.node, due.chunk) => settled.push((due.node, due.chunk)),
-                    None if state.pending(due.file).is_some() => written.push((due.node, due.chunk)),
+                    None if state.is_doomed(due.node, due.chunk) => {
+                        settled.push((due.node, due.chunk))
+                    }
+                    None if state.pending(due.file).is_some() => {
+                        written.push((due.node, due.chunk))
+                    }
                     None if due.overdue && !kept => doom.push(due),
                     None => {}
                 }
@@ -454,16 +584,28 @@ impl Handle {
         });
         if !found.is_empty() {
             settled.extend(found.iter().map(|(chunk, node)| (*node, *chunk)));
-            self.apply(Command::ReplicasAdded { replicas: found }).await?;
+            self.apply(Command::ReplicasAdded { replicas: found })
+                .await?;
         }
         settled.extend(self.doom(doom).await?);
         self.lead(|soft, now| {
-            settled.iter().for_each(|(node, chunk)| soft.unknown.forget(*node, *chunk));
-            written.iter().for_each(|(node, chunk)| soft.unknown.is_written(*node, *chunk, now));
-            let Soft { unknown, inventories, .. } = soft;
+            settled
+                .iter()
+                .for_each(|(node, chunk)| soft.unknown.forget(*node, *chunk));
+            written
+                .iter()
+                .for_each(|(node, chunk)| soft.unknown.is_written(*node, *chunk, now));
+            let Soft {
+                unknown,
+                inventories,
+                ..
+            } = soft;
             // One node a round, or all nodes of a large cluster would list their disks when a few fill the room.
             let node = self.inner.raft.peek(|state| {
-                unknown.take_crowded_out(|node| !inventories.is_under_way(node), |file| state.pending(file).is_some())
+                unknown.take_crowded_out(
+                    |node| !inventories.is_under_way(node),
+                    |file| state.pending(file).is_some(),
+                )
             });
             if let Some(node) = node {
                 inventories.hasten(node, now);
@@ -475,17 +617,30 @@ impl Handle {
         let mut settled = Vec::new();
         doom.sort_by_key(|due| due.node);
         for of_node in doom.chunk_by(|a, b| a.node == b.node) {
-            let Some(node) = of_node.first().map(|due| due.node) else { continue };
+            let Some(node) = of_node.first().map(|due| due.node) else {
+                continue;
+            };
             let chunks: Vec<_> = of_node.iter().map(|due| (due.chunk, due.file)).collect();
             tracing::info!(%node, chunks = chunks.len(), "deleting chunks that no file version uses");
             let found = chunks.len() as u64;
-            if let Reply::Chunks { skipped } = self.apply(Command::DoomUnknown { node, chunks }).await? {
+            if let Reply::Chunks { skipped } =
+                self.apply(Command::DoomUnknown { node, chunks }).await?
+            {
                 let copies = found.saturating_sub(skipped.len() as u64);
                 if copies > 0 {
                     crash::point(Point::UnknownDoomed);
-                    self.record_event(Fact::CopiesEvicted { node, copies, reason: "no version lists them".into() });
+                    self.record_event(Fact::CopiesEvicted {
+                        node,
+                        copies,
+                        reason: "no version lists them".into(),
+                    });
                 }
-                settled.extend(of_node.iter().filter(|due| !skipped.contains(&due.chunk)).map(|d| (node, d.chunk)));
+                settled.extend(
+                    of_node
+                        .iter()
+                        .filter(|due| !skipped.contains(&due.chunk))
+                        .map(|d| (node, d.chunk)),
+                );
             }
         }
         Ok(settled)
@@ -500,8 +655,20 @@ fn scan_under_replicated(
     window: usize,
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
 ) {
-    let Some(end) = scan_window(soft, state, (MISSING_CHUNKS_END, u32::MAX), window, consider) else { return };
-    let start = soft.cursors.repair.filter(|cursor| *cursor > end).unwrap_or(end);
+    let Some(end) = scan_window(
+        soft,
+        state,
+        (MISSING_CHUNKS_END, u32::MAX),
+        window,
+        consider,
+    ) else {
+        return;
+    };
+    let start = soft
+        .cursors
+        .repair
+        .filter(|cursor| *cursor > end)
+        .unwrap_or(end);
     soft.cursors.repair = scan_window(soft, state, (start, u32::MAX), window, consider);
 }
 
@@ -518,14 +685,20 @@ fn scan_window(
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
 ) -> Option<(u32, ChunkId)> {
     let mut last = None;
-    let (mut looked, mut busy) = (0, 0);
-    for entry in state.under_replicated(Some(start)).take_while(|(copies, _)| *copies <= live).take(window) {
+    let mut looked = 0;
+    let mut busy = 0;
+    for entry in state
+        .under_replicated(Some(start))
+        .take_while(|(copies, _)| *copies <= live)
+        .take(window)
+    {
         match consider(soft, entry.1) {
             Some(Verdict::Busy | Verdict::Throttled) => busy += 1,
             Some(Verdict::Planned) => busy = 0,
             Some(_) | None => {}
         }
-        (last, looked) = (Some(entry), looked + 1);
+        last = Some(entry);
+        looked = looked + 1;
         if busy >= BUSY_MAX {
             return last;
         }
@@ -540,7 +713,11 @@ const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Whether there may be chunks with only one copy on a node that is not suspect, and other copies on suspect nodes.
 fn may_endanger(suspects: &[NodeId], state: &State) -> bool {
     let replication = state.settings().replication as usize;
-    let is_short = !suspects.is_empty() && state.under_replicated(Some(MISSING_CHUNKS_END)).next().is_some();
+    let is_short = !suspects.is_empty()
+        && state
+            .under_replicated(Some(MISSING_CHUNKS_END))
+            .next()
+            .is_some();
     replication >= 2 && (is_short || suspects.len() + 1 >= replication)
 }
 
@@ -552,15 +729,25 @@ fn scan_suspects(
     suspects: &[NodeId],
     consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
 ) {
-    let start = soft.cursors.suspects.filter(|(node, _)| suspects.contains(node));
+    let start = soft
+        .cursors
+        .suspects
+        .filter(|(node, _)| suspects.contains(node));
     let node = start.map_or(suspects[0], |(node, _)| node);
     let mut last = None;
-    for chunk in state.chunks_on(node, start.map(|(_, chunk)| chunk)).take(SUSPECT_WINDOW) {
+    for chunk in state
+        .chunks_on(node, start.map(|(_, chunk)| chunk))
+        .take(SUSPECT_WINDOW)
+    {
         if !soft.planner.has_capacity() {
             return;
         }
         let is_endangered = state.chunk(chunk).is_some_and(|found| {
-            let silent = found.replicas.iter().filter(|node| suspects.contains(node)).count();
+            let silent = found
+                .replicas
+                .iter()
+                .filter(|node| suspects.contains(node))
+                .count();
             found.is_acknowledged() && (found.live() as usize).saturating_sub(silent) == 1
         });
         if is_endangered {
@@ -569,14 +756,18 @@ fn scan_suspects(
         last = Some((node, chunk));
     }
     soft.cursors.suspects = last.or_else(|| {
-        let next = suspects.iter().find(|id| **id > node).unwrap_or(&suspects[0]);
+        let next = suspects
+            .iter()
+            .find(|id| **id > node)
+            .unwrap_or(&suspects[0]);
         Some((*next, ChunkId([0; 32])))
     });
 }
 
 /// The first of `versions` that one log entry may free, at least one.
 fn in_one_entry(state: &State, mut versions: Vec<FileId>) -> Vec<FileId> {
-    let (mut weight, mut leaving) = (0, Leaving::default());
+    let mut weight = 0;
+    let mut leaving = Leaving::default();
     let fits = versions.iter().take_while(|id| {
         let before = weight;
         weight += state.weight_of_leaving(&mut leaving, **id);
@@ -601,14 +792,20 @@ fn shortage(soft: &mut Soft, state: &State, settings: &Settings, spare: u64, now
 /// Content that other files share frees less; the next round notices that.
 fn oldest_trash(state: &State, bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
     let copies = u64::from(state.settings().replication);
-    let (mut file_ids, mut found) = (Vec::new(), 0_u64);
-    let (mut weight, mut leaving) = (0, Leaving::default());
+    let mut file_ids = Vec::new();
+    let mut found = 0_u64;
+    let mut weight = 0;
+    let mut leaving = Leaving::default();
     for (_, id) in state.trash_by_age().take(limit) {
         if found >= bytes || weight >= ENTRY_CHUNKS {
             break;
         }
         weight += state.weight_of_leaving(&mut leaving, id);
-        found = found.saturating_add(state.trashed(id).map_or(0, |(_, size)| size.saturating_mul(copies)));
+        found = found.saturating_add(
+            state
+                .trashed(id)
+                .map_or(0, |(_, size)| size.saturating_mul(copies)),
+        );
         file_ids.push(id);
     }
     (file_ids, found)
@@ -637,5 +834,10 @@ pub(super) fn consider_chunk(
 
 pub(super) fn need(state: &State, chunk: ChunkId) -> Option<Need> {
     let found = state.chunk(chunk)?;
-    Some(Need { chunk, length: found.length, sha256: found.sha256, holders: found.replicas.iter().copied().collect() })
+    Some(Need {
+        chunk,
+        length: found.length,
+        sha256: found.sha256,
+        holders: found.replicas.iter().copied().collect(),
+    })
 }

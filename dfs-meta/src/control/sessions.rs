@@ -52,7 +52,12 @@ impl Sessions {
     /// The sessions of a leader that has been leading since `leader_since` and has heard nothing yet.
     #[must_use]
     pub fn new(lease: Duration, leader_since: Instant) -> Self {
-        Self { leader_since, lease, sessions: HashMap::new(), pinned: HashMap::new() }
+        Self {
+            leader_since,
+            lease,
+            sessions: HashMap::new(),
+            pinned: HashMap::new(),
+        }
     }
 
     /// This process did not listen before `now`: every lease starts at this time or later.
@@ -64,12 +69,26 @@ impl Sessions {
     ///
     /// # Errors
     /// As [`Self::renew`].
-    pub fn opened(&mut self, session: SessionId, pins: Vec<FileId>, now: Instant) -> Result<(), RpcError> {
+    pub fn opened(
+        &mut self,
+        session: SessionId,
+        pins: Vec<FileId>,
+        now: Instant,
+    ) -> Result<(), RpcError> {
         // If the client has asked twice, it may have renewed the session before the first request is through.
         if self.is_heard(session) {
             return Ok(());
         }
-        self.renew(session, Renewal { full: true, pins, ..Renewal::default() }, now).map(drop)
+        self.renew(
+            session,
+            Renewal {
+                full: true,
+                pins,
+                ..Renewal::default()
+            },
+            now,
+        )
+        .map(drop)
     }
 
     /// A new process of a client continues its session, and counts this as a renewal. Not so if this leader has not heard what
@@ -84,7 +103,12 @@ impl Sessions {
     ///
     /// # Errors
     /// [`ErrorCode::TooLarge`] if the session has too many versions open. Its pins stay as they were.
-    pub fn renew(&mut self, session: SessionId, renewal: Renewal, now: Instant) -> Result<bool, RpcError> {
+    pub fn renew(
+        &mut self,
+        session: SessionId,
+        renewal: Renewal,
+        now: Instant,
+    ) -> Result<bool, RpcError> {
         let soft = self.sessions.entry(session).or_insert(Soft {
             renewed: now,
             told: now,
@@ -93,7 +117,10 @@ impl Sessions {
         });
         let kept = if renewal.full { 0 } else { soft.pins.len() };
         if kept + renewal.pins.len() > PINS_MAX {
-            return Err(RpcError::new(ErrorCode::TooLarge, format!("a session may have {PINS_MAX} versions open")));
+            return Err(RpcError::new(
+                ErrorCode::TooLarge,
+                format!("a session may have {PINS_MAX} versions open"),
+            ));
         }
         soft.renewed = now;
         soft.told = now.checked_sub(renewal.age).unwrap_or(now);
@@ -120,7 +147,9 @@ impl Sessions {
 
     /// Forgets a session that has ended.
     pub fn closed(&mut self, session: SessionId) {
-        let Some(soft) = self.sessions.remove(&session) else { return };
+        let Some(soft) = self.sessions.remove(&session) else {
+            return;
+        };
         for file in soft.pins {
             release(&mut self.pinned, file);
         }
@@ -141,8 +170,12 @@ impl Sessions {
     /// The sessions that have `file` open, in order.
     #[must_use]
     pub fn holders(&self, file: FileId) -> Vec<SessionId> {
-        let mut holders: Vec<_> =
-            self.sessions.iter().filter(|(_, soft)| soft.pins.contains(&file)).map(|(id, _)| *id).collect();
+        let mut holders: Vec<_> = self
+            .sessions
+            .iter()
+            .filter(|(_, soft)| soft.pins.contains(&file))
+            .map(|(id, _)| *id)
+            .collect();
         holders.sort_unstable();
         holders
     }
@@ -152,7 +185,10 @@ impl Sessions {
     pub fn expired(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Vec<SessionId> {
         known
             .filter(|session| {
-                let renewed = self.sessions.get(session).map_or(self.leader_since, |soft| soft.renewed);
+                let renewed = self
+                    .sessions
+                    .get(session)
+                    .map_or(self.leader_since, |soft| soft.renewed);
                 now.saturating_duration_since(renewed.max(self.leader_since)) > self.lease
             })
             .collect()
@@ -166,13 +202,25 @@ impl Sessions {
     /// The longest time for which any of the `known` sessions has not reported what it has open. Versions opened since
     /// then are not known here.
     pub fn silence(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Duration {
-        let told = |id| self.sessions.get(&id).map_or(self.leader_since, |soft| soft.told);
-        known.map(|id| now.saturating_duration_since(told(id))).max().unwrap_or_default()
+        let told = |id| {
+            self.sessions
+                .get(&id)
+                .map_or(self.leader_since, |soft| soft.told)
+        };
+        known
+            .map(|id| now.saturating_duration_since(told(id)))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Forgets sessions that are not in the replicated state.
     pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) {
-        let gone: Vec<SessionId> = self.sessions.keys().copied().filter(|session| !keep(*session)).collect();
+        let gone: Vec<SessionId> = self
+            .sessions
+            .keys()
+            .copied()
+            .filter(|session| !keep(*session))
+            .collect();
         gone.into_iter().for_each(|session| self.closed(session));
     }
 }
@@ -200,7 +248,12 @@ mod tests {
 
     fn pins(full: bool, pins: &[u8], unpins: &[u8]) -> Renewal {
         let files = |list: &[u8]| list.iter().copied().map(file).collect();
-        Renewal { full, pins: files(pins), unpins: files(unpins), age: Duration::ZERO }
+        Renewal {
+            full,
+            pins: files(pins),
+            unpins: files(unpins),
+            age: Duration::ZERO,
+        }
     }
 
     #[test]
@@ -209,7 +262,12 @@ mod tests {
         let mut sessions = Sessions::new(LEASE, t0);
         let s = SessionId(1);
         assert!(!sessions.all_heard([s].into_iter()));
-        assert!(sessions.renew(s, pins(false, &[1], &[]), t0).expect("small"), "needs the full set");
+        assert!(
+            sessions
+                .renew(s, pins(false, &[1], &[]), t0)
+                .expect("small"),
+            "needs the full set"
+        );
         assert!(sessions.is_pinned(file(1)), "but believes what it heard");
         assert!(!sessions.all_heard([s].into_iter()));
         assert!(!sessions.renew(s, pins(true, &[2], &[]), t0).expect("small"));
@@ -224,17 +282,35 @@ mod tests {
         sessions.opened(SessionId(1), vec![], t0).expect("small");
         let known = || [SessionId(1), SessionId(2)].into_iter();
         assert!(sessions.expired(known(), t0 + LEASE).is_empty());
-        sessions.renew(SessionId(1), Renewal::default(), t0 + Duration::from_secs(30)).expect("small");
+        sessions
+            .renew(
+                SessionId(1),
+                Renewal::default(),
+                t0 + Duration::from_secs(30),
+            )
+            .expect("small");
         let later = t0 + LEASE + Duration::from_secs(1);
         assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
         sessions.reopened(SessionId(2), later);
-        assert_eq!(sessions.expired(known(), later), [SessionId(2)], "it has not told what it has open");
-        sessions.renew(SessionId(2), pins(true, &[], &[]), t0).expect("small");
+        assert_eq!(
+            sessions.expired(known(), later),
+            [SessionId(2)],
+            "it has not told what it has open"
+        );
+        sessions
+            .renew(SessionId(2), pins(true, &[], &[]), t0)
+            .expect("small");
         assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
         sessions.reopened(SessionId(2), later);
-        assert!(sessions.expired(known(), later).is_empty(), "a new process of its client continues it");
+        assert!(
+            sessions.expired(known(), later).is_empty(),
+            "a new process of its client continues it"
+        );
         sessions.listen_anew(later);
-        assert!(sessions.expired(known(), later + LEASE).is_empty(), "the leader stood still until then");
+        assert!(
+            sessions.expired(known(), later + LEASE).is_empty(),
+            "the leader stood still until then"
+        );
     }
 
     #[test]
@@ -242,7 +318,9 @@ mod tests {
         let t0 = Instant::now();
         let mut sessions = Sessions::new(LEASE, t0);
         sessions.opened(SessionId(1), vec![], t0).expect("small");
-        sessions.renew(SessionId(1), pins(false, &[1, 1, 2], &[]), t0).expect("small");
+        sessions
+            .renew(SessionId(1), pins(false, &[1, 1, 2], &[]), t0)
+            .expect("small");
         sessions.retain(|_| false);
         assert!(!sessions.is_pinned(file(1)) && !sessions.is_pinned(file(2)));
         assert!(sessions.pinned.is_empty());
@@ -252,16 +330,26 @@ mod tests {
     fn a_new_session_pins_what_its_client_has_open_from_a_lost_one() {
         let t0 = Instant::now();
         let mut sessions = Sessions::new(LEASE, t0);
-        let (lost, new) = (SessionId(1), SessionId(2));
+        let lost = SessionId(1);
+        let new = SessionId(2);
         sessions.opened(lost, vec![], t0).expect("small");
-        sessions.renew(lost, pins(false, &[1, 2], &[]), t0).expect("small");
+        sessions
+            .renew(lost, pins(false, &[1, 2], &[]), t0)
+            .expect("small");
         sessions.closed(lost);
-        sessions.opened(new, vec![file(1), file(2)], t0).expect("small");
+        sessions
+            .opened(new, vec![file(1), file(2)], t0)
+            .expect("small");
         assert!(sessions.all_heard([new].into_iter()));
         assert!(sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
-        sessions.renew(new, pins(false, &[3], &[1]), t0).expect("small");
+        sessions
+            .renew(new, pins(false, &[3], &[1]), t0)
+            .expect("small");
         sessions.opened(new, vec![file(1)], t0).expect("small");
-        assert!(!sessions.is_pinned(file(1)) && sessions.is_pinned(file(3)), "the renewal is newer");
+        assert!(
+            !sessions.is_pinned(file(1)) && sessions.is_pinned(file(3)),
+            "the renewal is newer"
+        );
     }
 
     proptest! {

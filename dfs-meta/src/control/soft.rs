@@ -73,7 +73,11 @@ pub(super) struct Loss {
 
 impl Loss {
     fn new(at_ns: i64, now: Instant) -> Self {
-        Self { at_ns, look: now + LOSS_CHECK_INTERVAL, wait: LOSS_CHECK_INTERVAL * 2 }
+        Self {
+            at_ns,
+            look: now + LOSS_CHECK_INTERVAL,
+            wait: LOSS_CHECK_INTERVAL * 2,
+        }
     }
 }
 
@@ -157,9 +161,16 @@ impl Soft {
         // Nodes remember the numbers of orders and requests. Numbers that start with the time are not used again by the
         // next leader, even if that is the same process in the same term, restarted.
         let last = began_ns.unsigned_abs();
-        let timing = Timing { heartbeat: settings.heartbeat, suspect: settings.suspect, dead: settings.dead };
+        let timing = Timing {
+            heartbeat: settings.heartbeat,
+            suspect: settings.suspect,
+            dead: settings.dead,
+        };
         // After a shorter one, no node that reports in time is suspect yet. Control loops use this state in each tick.
-        let blameless = settings.suspect.saturating_sub(settings.heartbeat).max(settings.tick * 2);
+        let blameless = settings
+            .suspect
+            .saturating_sub(settings.heartbeat)
+            .max(settings.tick * 2);
         Self {
             term,
             leadership: last,
@@ -202,7 +213,10 @@ impl Soft {
         let still = now.saturating_duration_since(self.listened);
         self.listened = now;
         if still > self.standstill {
-            tracing::info!(?still, "this process was suspended; the timeouts of nodes and clients start again now");
+            tracing::info!(
+                ?still,
+                "this process was suspended; the timeouts of nodes and clients start again now"
+            );
             self.detector.listen_anew(now);
             self.sessions.listen_anew(now);
         }
@@ -224,11 +238,18 @@ impl Soft {
                     state: node.state(),
                     leaving: node.is_leaving(),
                     rack: node.rack.clone(),
-                    host: node.address.rsplit_once(':').map_or("", |(host, _)| host).to_owned(),
+                    host: node
+                        .address
+                        .rsplit_once(':')
+                        .map_or("", |(host, _)| host)
+                        .to_owned(),
                     capacity_bytes: figures.capacity_bytes,
                     used_bytes: figures.used_bytes,
                     outstanding_bytes: self.outstanding.bytes(node.id, window, now),
-                    active_streams: self.reports.get(&node.id).map_or(0, |report| report.active_streams),
+                    active_streams: self
+                        .reports
+                        .get(&node.id)
+                        .map_or(0, |report| report.active_streams),
                     recently_failed: self.detector.recently_accused(node.id, now)
                         || self.detector.is_held_down(node.id, now),
                 }
@@ -241,7 +262,12 @@ impl Soft {
         let silent = self.detector.silence(node.id, now);
         let counts_losses = self.inventories.counts_losses(node.id);
         match self.reports.get(&node.id) {
-            Some(Report { capacity_bytes, used_bytes, chunk_count, .. }) => NodeFigures {
+            Some(Report {
+                capacity_bytes,
+                used_bytes,
+                chunk_count,
+                ..
+            }) => NodeFigures {
                 capacity_bytes: *capacity_bytes,
                 used_bytes: *used_bytes,
                 chunk_count: *chunk_count,
@@ -266,14 +292,17 @@ impl Soft {
 
     /// Whether this leader has had a heartbeat of the node since its last registration.
     pub(super) fn has_beaten(&self, node: NodeId) -> bool {
-        self.reports.get(&node).is_some_and(|report| report.has_beaten)
+        self.reports
+            .get(&node)
+            .is_some_and(|report| report.has_beaten)
     }
 
     /// Called with each look at the cluster time. After a step forward, what has just become garbage looks old enough to be
     /// released, although clients have not told yet that they have it open.
     pub(super) fn watch_clock(&mut self, now_ns: i64, now: Instant) {
         let (then_ns, then) = std::mem::replace(&mut self.clock, (now_ns, now));
-        let passed = i64::try_from(now.saturating_duration_since(then).as_nanos()).unwrap_or(i64::MAX);
+        let passed =
+            i64::try_from(now.saturating_duration_since(then).as_nanos()).unwrap_or(i64::MAX);
         if now_ns.saturating_sub(then_ns) > passed.saturating_add(CLOCK_STEP_MIN_NS) {
             self.steady_since = now;
         }
@@ -293,17 +322,25 @@ impl Soft {
         if members.is_empty() {
             return Some(0);
         }
-        let expected: Vec<&Node> = members.into_iter().filter(|node| node.health == Health::Alive).collect();
+        let expected: Vec<&Node> = members
+            .into_iter()
+            .filter(|node| node.health == Health::Alive)
+            .collect();
         if expected.iter().copied().filter(has_beaten).count() * 2 <= expected.len() {
             return None;
         }
         let heard = |id: NodeId| self.detector.silence(id, now) < CLOCK_REPORT_TTL;
         let reports = self.reports.iter().filter(|(id, _)| heard(**id));
         let ahead = |(clock_ns, said): (i64, Instant)| {
-            let passed = i64::try_from(now.saturating_duration_since(said).as_nanos()).unwrap_or(i64::MAX);
+            let passed =
+                i64::try_from(now.saturating_duration_since(said).as_nanos()).unwrap_or(i64::MAX);
             now_ns.saturating_sub(clock_ns.saturating_add(passed))
         };
-        let ahead_ns = garbage::ahead(reports.filter_map(|(_, report)| report.clock.map(ahead)).collect());
+        let ahead_ns = garbage::ahead(
+            reports
+                .filter_map(|(_, report)| report.clock.map(ahead))
+                .collect(),
+        );
         if self.must_blame_clocks(ahead_ns > 0, now) {
             tracing::error!(
                 seconds = ahead_ns / 1_000_000_000,
@@ -318,7 +355,8 @@ impl Soft {
     fn must_blame_clocks(&mut self, is_ahead: bool, now: Instant) -> bool {
         self.ahead = is_ahead.then(|| self.ahead.unwrap_or((now, false)));
         self.ahead.as_mut().is_some_and(|(since, is_logged)| {
-            now.saturating_duration_since(*since) > CLOCK_REPORT_TTL && !std::mem::replace(is_logged, true)
+            now.saturating_duration_since(*since) > CLOCK_REPORT_TTL
+                && !std::mem::replace(is_logged, true)
         })
     }
 
@@ -342,13 +380,25 @@ impl Soft {
         freeable: Freeable,
         now: Instant,
     ) -> RpcError {
-        let pinned = self.pinned.bytes.saturating_mul(settings.replication.into());
-        let bytes = freeable.trash.saturating_add(freeable.garbage.saturating_sub(pinned));
+        let pinned = self
+            .pinned
+            .bytes
+            .saturating_mul(settings.replication.into());
+        let bytes = freeable
+            .trash
+            .saturating_add(freeable.garbage.saturating_sub(pinned));
         let is_freeable = super::is_room(settings, bytes);
         let is_freeing = self.freeing_until.is_some_and(|until| now < until);
         if error.code == ErrorCode::NoSpace && (is_freeable || is_freeing) {
-            let message = format!("{}; removed data is being deleted to make room", error.message);
-            return RpcError { code: ErrorCode::NoSpaceYet, message, ..error };
+            let message = format!(
+                "{}; removed data is being deleted to make room",
+                error.message
+            );
+            return RpcError {
+                code: ErrorCode::NoSpaceYet,
+                message,
+                ..error
+            };
         }
         error
     }
@@ -358,7 +408,8 @@ impl Soft {
     pub(super) fn trim(&mut self, node: NodeId, chunk: ChunkId, others: u32, now: Instant) -> bool {
         let fits = self.trimmed.len() < TRIMMED_MAX;
         if fits {
-            self.trimmed.insert((node, chunk), Trimmed { others, since: now });
+            self.trimmed
+                .insert((node, chunk), Trimmed { others, since: now });
         }
         fits
     }
@@ -388,7 +439,9 @@ impl Soft {
 
     /// Whether a copy of `chunk` on one of `nodes` is to be deleted.
     pub(super) fn is_trimmed(&self, chunk: ChunkId, nodes: &[NodeId]) -> bool {
-        nodes.iter().any(|node| self.trimmed.contains_key(&(*node, chunk)))
+        nodes
+            .iter()
+            .any(|node| self.trimmed.contains_key(&(*node, chunk)))
     }
 
     /// A node has lost a disk, at `at_ns` or before. Its chunks are searched for at once.
@@ -401,7 +454,11 @@ impl Soft {
     /// being written then are closed. The first search could not miss chunks that were not recorded yet. `oldest_ns` is
     /// when the oldest of the files that are being written was opened.
     pub(super) fn look_again(&mut self, oldest_ns: Option<i64>, now: Instant) {
-        let Self { losses, inventories, .. } = self;
+        let Self {
+            losses,
+            inventories,
+            ..
+        } = self;
         losses.retain(|node, lost| {
             // A search in progress is not restarted, or it might never complete.
             if inventories.is_searching(*node) {
@@ -410,7 +467,8 @@ impl Soft {
             let is_writing = oldest_ns.is_some_and(|opened_ns| opened_ns <= lost.at_ns);
             if !is_writing || lost.look <= now {
                 inventories.search(*node);
-                (lost.look, lost.wait) = (now + lost.wait, lost.wait * 2);
+                lost.look = now + lost.wait;
+                lost.wait = lost.wait * 2;
             }
             is_writing
         });
@@ -419,7 +477,10 @@ impl Soft {
     /// Schedules a first inventory of each node, spread over time, and forgets nodes that are gone.
     pub(super) fn settle(&mut self, nodes: &[Node], settings: &Settings, now: Instant) {
         for node in nodes {
-            self.inventories.want(node.id, inventory::first_due(self.since, settings.inventory_delay, node.id));
+            self.inventories.want(
+                node.id,
+                inventory::first_due(self.since, settings.inventory_delay, node.id),
+            );
         }
         let known = |id: NodeId| nodes.iter().any(|node| node.id == id);
         self.detector.retain(known);
@@ -438,7 +499,8 @@ mod tests {
 
     #[test]
     fn only_a_step_forward_disturbs_the_ages() {
-        let (start, second) = (Instant::now(), 1_000_000_000);
+        let start = Instant::now();
+        let second = 1_000_000_000;
         let mut soft = Soft::new(1, 50 * second, &Settings::default(), start);
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         soft.watch_clock(60 * second, at(10));
@@ -454,23 +516,47 @@ mod tests {
     fn clocks_are_not_blamed_for_heartbeats_that_came_late() {
         let start = Instant::now();
         let mut soft = Soft::new(1, 0, &Settings::default(), start);
-        let looks = [(0, true), (50, true), (51, false), (70, true), (130, true), (131, true), (500, true)];
-        let blames = |(s, is_ahead): &(u64, bool)| soft.must_blame_clocks(*is_ahead, start + Duration::from_secs(*s));
-        assert_eq!(looks.into_iter().filter(blames).collect::<Vec<_>>(), [(131, true)]);
+        let looks = [
+            (0, true),
+            (50, true),
+            (51, false),
+            (70, true),
+            (130, true),
+            (131, true),
+            (500, true),
+        ];
+        let blames = |(s, is_ahead): &(u64, bool)| {
+            soft.must_blame_clocks(*is_ahead, start + Duration::from_secs(*s))
+        };
+        assert_eq!(
+            looks.into_iter().filter(blames).collect::<Vec<_>>(),
+            [(131, true)]
+        );
     }
 
     #[test]
     fn a_leader_that_stood_still_blames_nobody_however_short_the_times_are() {
-        let (node, began) = (NodeId(1), Instant::now());
-        let (heartbeat, suspect) = (Duration::from_millis(300), Duration::from_millis(1500));
-        let settings = Settings { heartbeat, suspect, dead: suspect * 2, ..Settings::default() };
+        let node = NodeId(1);
+        let began = Instant::now();
+        let heartbeat = Duration::from_millis(300);
+        let suspect = Duration::from_millis(1500);
+        let settings = Settings {
+            heartbeat,
+            suspect,
+            dead: suspect * 2,
+            ..Settings::default()
+        };
         for still_ms in (0..5000).step_by(100) {
             let mut soft = Soft::new(1, 0, &settings, began);
             soft.detector.heard(node, began);
             soft.listen(began + heartbeat);
             let now = began + heartbeat + Duration::from_millis(still_ms);
             soft.listen(now);
-            assert_eq!(soft.detector.judge(node, Health::Alive, false, now), None, "after {still_ms} ms");
+            assert_eq!(
+                soft.detector.judge(node, Health::Alive, false, now),
+                None,
+                "after {still_ms} ms"
+            );
         }
         let mut soft = Soft::new(1, 0, &settings, began);
         let ticks = (1..=4).map(|tick| began + settings.tick * tick);

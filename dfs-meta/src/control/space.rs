@@ -9,7 +9,11 @@ const ROOM_BELOW_PERCENT: u64 = 85;
 
 /// Whether a node with `used` of `capacity` bytes is nearly full. `was_low` is the answer for its previous report.
 pub(super) fn is_low(was_low: bool, used: u64, capacity: u64) -> bool {
-    let percent = if was_low { ROOM_BELOW_PERCENT } else { LOW_FROM_PERCENT };
+    let percent = if was_low {
+        ROOM_BELOW_PERCENT
+    } else {
+        LOW_FROM_PERCENT
+    };
     u128::from(used) * 100 >= u128::from(capacity) * u128::from(percent)
 }
 

@@ -37,17 +37,27 @@ pub struct Places<'a> {
 impl<'a> Places<'a> {
     /// `candidates` must be sorted by number. `can_take` tells whether a node that is alive can take a copy.
     #[must_use]
-    pub fn new(candidates: &'a [Candidate], fills: &Fills, can_take: impl Fn(&Candidate) -> bool) -> Self {
+    pub fn new(
+        candidates: &'a [Candidate],
+        fills: &Fills,
+        can_take: impl Fn(&Candidate) -> bool,
+    ) -> Self {
         let mut ranks = vec![usize::MAX; candidates.len()];
         let mut racks: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (rank, node) in fills.emptiest_first().into_iter().enumerate() {
-            let Ok(at) = candidates.binary_search_by_key(&node, |c| c.id) else { continue };
+            let Ok(at) = candidates.binary_search_by_key(&node, |c| c.id) else {
+                continue;
+            };
             ranks[at] = rank;
             if candidates[at].state == NodeState::Alive && can_take(&candidates[at]) {
                 racks.entry(&candidates[at].rack).or_default().push(at);
             }
         }
-        Self { candidates, ranks, racks: racks.into_values().collect() }
+        Self {
+            candidates,
+            ranks,
+            racks: racks.into_values().collect(),
+        }
     }
 
     /// The move (from, to) that spreads the copies of a chunk best; `None` if none spreads them better than now. Copies
@@ -62,16 +72,38 @@ impl<'a> Places<'a> {
             if now == 0 {
                 return None;
             }
-            let (then, rank, to) = self.racks.iter().filter_map(|rack| self.best_in(rack, *from, &held)).min()?;
-            (then < now).then(|| (Reverse(now - then), Reverse(self.ranks[*from]), rank, *from, to))
+            let (then, rank, to) = self
+                .racks
+                .iter()
+                .filter_map(|rack| self.best_in(rack, *from, &held))
+                .min()?;
+            (then < now).then(|| {
+                (
+                    Reverse(now - then),
+                    Reverse(self.ranks[*from]),
+                    rank,
+                    *from,
+                    to,
+                )
+            })
         });
-        moves.min().map(|(.., from, to)| (self.candidates[from].id, self.candidates[to].id))
+        moves
+            .min()
+            .map(|(.., from, to)| (self.candidates[from].id, self.candidates[to].id))
     }
 
     /// The best node of a rack for the copy on `from`: its nearness to the other copies, its rank and its index.
-    fn best_in(&self, rack: &[usize], from: usize, held: &[usize]) -> Option<(usize, usize, usize)> {
+    fn best_in(
+        &self,
+        rack: &[usize],
+        from: usize,
+        held: &[usize],
+    ) -> Option<(usize, usize, usize)> {
         let name = &self.candidates[*rack.first()?].rack;
-        let least = held.iter().filter(|other| **other != from && self.candidates[**other].rack == *name).count();
+        let least = held
+            .iter()
+            .filter(|other| **other != from && self.candidates[**other].rack == *name)
+            .count();
         let mut best: Option<(usize, usize, usize)> = None;
         for at in rack.iter().copied().filter(|at| !held.contains(at)) {
             let nearness = self.nearness(at, from, held);
@@ -88,7 +120,9 @@ impl<'a> Places<'a> {
     /// How near `node` is to the copies that are left without the one on `from`.
     fn nearness(&self, node: usize, from: usize, held: &[usize]) -> usize {
         let others = held.iter().filter(|other| **other != from);
-        others.map(|other| self.candidates[node].nearness(&self.candidates[*other])).sum()
+        others
+            .map(|other| self.candidates[node].nearness(&self.candidates[*other]))
+            .sum()
     }
 }
 
@@ -134,7 +168,12 @@ pub struct Survey {
 impl Survey {
     /// Begins a search if one is due. Returns whether more chunks should be looked at now. `rebalance_ns` is the start
     /// of the rebalance, if one is running.
-    pub fn resume(&mut self, candidates: &[Candidate], rebalance_ns: Option<i64>, now: Instant) -> bool {
+    pub fn resume(
+        &mut self,
+        candidates: &[Candidate],
+        rebalance_ns: Option<i64>,
+        now: Instant,
+    ) -> bool {
         let position = |c: &Candidate| (c.id, c.state, c.rack.clone(), c.host.clone());
         let nodes: Vec<Position> = candidates.iter().map(position).collect();
         self.is_outdated = nodes != self.nodes;
@@ -154,7 +193,8 @@ impl Survey {
             if !is_due || !self.found.is_empty() {
                 return false;
             }
-            (self.nodes, self.is_outdated) = (nodes, false);
+            self.nodes = nodes;
+            self.is_outdated = false;
             self.search = Some(Search::default());
         }
         self.found.len() < FOUND_MAX
@@ -168,7 +208,9 @@ impl Survey {
 
     /// A chunk is badly spread.
     pub fn note(&mut self, chunk: ChunkId) {
-        let Some(search) = &mut self.search else { return };
+        let Some(search) = &mut self.search else {
+            return;
+        };
         search.chunks += 1;
         self.is_done = false;
         if self.rebalance_ns.is_some() {
@@ -185,8 +227,16 @@ impl Survey {
 
     /// The search has reached the last chunk.
     pub fn end(&mut self, now_ns: i64, now: Instant) {
-        let Some(Search { chunks, .. }) = self.search.take() else { return };
-        self.result = Some((Count { chunks, at_ns: now_ns }, now));
+        let Some(Search { chunks, .. }) = self.search.take() else {
+            return;
+        };
+        self.result = Some((
+            Count {
+                chunks,
+                at_ns: now_ns,
+            },
+            now,
+        ));
         self.is_done = self.rebalance_ns.is_some() && chunks == 0 && !self.is_outdated;
     }
 

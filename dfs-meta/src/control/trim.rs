@@ -79,11 +79,18 @@ pub struct Trimmer {
 /// until then they can be read, and they count again if the node stays after all.
 #[must_use]
 pub fn victim(holders: &[NodeId], candidates: &[Candidate], wanted: usize) -> Option<NodeId> {
-    let holders: Vec<&Candidate> = holders.iter().filter_map(|id| placement::find(candidates, *id)).collect();
+    let holders: Vec<&Candidate> = holders
+        .iter()
+        .filter_map(|id| placement::find(candidates, *id))
+        .collect();
     let stays = |c: &Candidate| c.state == NodeState::Alive;
     let staying = holders.iter().filter(|c| stays(c)).count();
     let burden = |c: &Candidate| Burden {
-        nearness: holders.iter().filter(|o| o.id != c.id && stays(o)).map(|o| c.nearness(o)).sum(),
+        nearness: holders
+            .iter()
+            .filter(|o| o.id != c.id && stays(o))
+            .map(|o| c.nearness(o))
+            .sum(),
         fails: c.recently_failed,
         fill: c.used_bytes.saturating_mul(1000) / c.capacity_bytes.max(1),
         id: c.id,
@@ -124,16 +131,34 @@ impl Trimmer {
         if self.trims.contains_key(&chunk) || !self.has_room() {
             return false;
         }
-        let Some(worst) = victim(holders, candidates, wanted) else { return false };
+        let Some(worst) = victim(holders, candidates, wanted) else {
+            return false;
+        };
         let can_go = |id: &NodeId| {
-            let is_there = placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive);
+            let is_there =
+                placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive);
             is_there && holders.contains(id)
         };
         let victim = moved_from.filter(can_go).unwrap_or(worst);
-        let is_sure = |id: &NodeId| placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive);
-        let others: Replicas = holders.iter().copied().filter(|id| *id != victim && is_sure(id)).collect();
+        let is_sure = |id: &NodeId| {
+            placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
+        };
+        let others: Replicas = holders
+            .iter()
+            .copied()
+            .filter(|id| *id != victim && is_sure(id))
+            .collect();
         self.asked.extend(others.iter().map(|node| (*node, chunk)));
-        self.trims.insert(chunk, Trim { victim, others, confirmed: BTreeSet::new(), wanted, since: now });
+        self.trims.insert(
+            chunk,
+            Trim {
+                victim,
+                others,
+                confirmed: BTreeSet::new(),
+                wanted,
+                since: now,
+            },
+        );
         true
     }
 
@@ -141,7 +166,11 @@ impl Trimmer {
     #[must_use]
     pub fn asks(&self, node: NodeId) -> Vec<ChunkId> {
         let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
-        self.asked.range(of_node).take(CHUNKS_PER_ANSWER_MAX).map(|(_, chunk)| *chunk).collect()
+        self.asked
+            .range(of_node)
+            .take(CHUNKS_PER_ANSWER_MAX)
+            .map(|(_, chunk)| *chunk)
+            .collect()
     }
 
     /// `node` has read and checked its copies of `chunks`. Returns the copies that may be deleted now, and forgets
@@ -152,13 +181,19 @@ impl Trimmer {
             if !self.asked.remove(&(node, *chunk)) {
                 continue;
             }
-            let Some(trim) = self.trims.get_mut(chunk) else { continue };
+            let Some(trim) = self.trims.get_mut(chunk) else {
+                continue;
+            };
             trim.confirmed.insert(node);
             if trim.confirmed.len() >= trim.wanted
                 && let Some(trim) = self.forget(*chunk)
             {
                 let confirmed = trim.confirmed.into_iter().collect();
-                ready.push(Ready { chunk: *chunk, victim: trim.victim, confirmed });
+                ready.push(Ready {
+                    chunk: *chunk,
+                    victim: trim.victim,
+                    confirmed,
+                });
             }
         }
         ready
@@ -173,12 +208,15 @@ impl Trimmer {
 
     /// Forgets trims that took too long, or that depend on a node that is no longer alive.
     pub fn expire(&mut self, candidates: &[Candidate], now: Instant) {
-        let is_sure = |id: &NodeId| placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive);
+        let is_sure = |id: &NodeId| {
+            placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
+        };
         let over: Vec<ChunkId> = self
             .trims
             .iter()
             .filter(|(_, trim)| {
-                now.saturating_duration_since(trim.since) > CONFIRM_TIMEOUT || !trim.others.iter().all(is_sure)
+                now.saturating_duration_since(trim.since) > CONFIRM_TIMEOUT
+                    || !trim.others.iter().all(is_sure)
             })
             .map(|(chunk, _)| *chunk)
             .collect();
@@ -227,17 +265,33 @@ mod tests {
 
     #[test]
     fn the_worst_placed_copy_goes() {
-        let mut nodes =
-            [node(1, Alive, "a", 10), node(2, Alive, "b", 900), node(3, Alive, "c", 10), node(4, Alive, "a", 500)];
+        let mut nodes = [
+            node(1, Alive, "a", 10),
+            node(2, Alive, "b", 900),
+            node(3, Alive, "c", 10),
+            node(4, Alive, "a", 500),
+        ];
         let all = ids(&[1, 2, 3, 4]);
-        assert_eq!(victim(&all, &nodes, 3), Some(NodeId(4)), "of the doubled domain, the fuller one");
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            Some(NodeId(4)),
+            "of the doubled domain, the fuller one"
+        );
         nodes[3].rack = "d".into();
         assert_eq!(victim(&all, &nodes, 3), Some(NodeId(2)), "the fullest");
         nodes[2].state = Draining;
-        assert_eq!(victim(&all, &nodes, 3), None, "what is on a draining node is none too many");
+        assert_eq!(
+            victim(&all, &nodes, 3),
+            None,
+            "what is on a draining node is none too many"
+        );
         assert_eq!(victim(&all, &nodes, 2), Some(NodeId(2)));
         nodes[0].state = Suspect;
-        assert_eq!(victim(&all, &nodes, 2), None, "only one would surely be left");
+        assert_eq!(
+            victim(&all, &nodes, 2),
+            None,
+            "only one would surely be left"
+        );
         assert_eq!(victim(&ids(&[2, 3, 4]), &nodes, 2), None);
         nodes[0].state = Dead;
         assert_eq!(victim(&all, &nodes, 1), Some(NodeId(2)));
@@ -249,15 +303,35 @@ mod tests {
         let now = Instant::now();
         let mut trimmer = Trimmer::default();
         assert!(trimmer.consider(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None));
-        assert!(!trimmer.consider(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None), "once");
-        assert!(trimmer.asks(NodeId(4)).is_empty(), "the victim is not asked");
+        assert!(
+            !trimmer.consider(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None),
+            "once"
+        );
+        assert!(
+            trimmer.asks(NodeId(4)).is_empty(),
+            "the victim is not asked"
+        );
         assert_eq!(trimmer.asks(NodeId(1)), [chunk(1)]);
-        assert!(trimmer.confirmed(NodeId(4), &[chunk(1)]).is_empty(), "nobody asked it");
+        assert!(
+            trimmer.confirmed(NodeId(4), &[chunk(1)]).is_empty(),
+            "nobody asked it"
+        );
         for n in [1, 1, 2] {
-            assert!(trimmer.confirmed(NodeId(n), &[chunk(1), chunk(9)]).is_empty());
+            assert!(
+                trimmer
+                    .confirmed(NodeId(n), &[chunk(1), chunk(9)])
+                    .is_empty()
+            );
         }
         let ready = trimmer.confirmed(NodeId(3), &[chunk(1)]);
-        let [Ready { victim, confirmed, .. }] = &ready[..] else { panic!("{ready:?}") };
+        let [
+            Ready {
+                victim, confirmed, ..
+            },
+        ] = &ready[..]
+        else {
+            panic!("{ready:?}")
+        };
         assert_eq!((*victim, &confirmed[..]), (NodeId(4), &ids(&[1, 2, 3])[..]));
         assert_eq!((trimmer.active(), trimmer.asked.len()), (0, 0));
     }
@@ -279,7 +353,11 @@ mod tests {
         nodes[1].state = Alive;
         assert!(trimmer.consider(chunk(1), &all, &nodes, 3, now, None));
         trimmer.forget_all(&[chunk(1), chunk(2)]);
-        assert_eq!((trimmer.active(), trimmer.asked.len()), (0, 0), "a copy was lost");
+        assert_eq!(
+            (trimmer.active(), trimmer.asked.len()),
+            (0, 0),
+            "a copy was lost"
+        );
     }
 
     proptest! {

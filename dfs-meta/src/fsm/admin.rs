@@ -104,18 +104,21 @@ pub fn check_decision(now_ns: i64, node: &Node, action: Action) -> Result<(), Re
                            remove it when nothing is lost by that";
             Err(refusal(node, message))
         }
-        Action::StartMaintenance { .. } if node.is_leaving() => {
-            Err(refusal(node, "is being drained: `dfsctl node undrain` it first, or let it be"))
-        }
-        Action::StartMaintenance { .. } if node.health == Health::Dead => {
-            Err(refusal(node, "is dead, and its copies are being replaced already"))
-        }
+        Action::StartMaintenance { .. } if node.is_leaving() => Err(refusal(
+            node,
+            "is being drained: `dfsctl node undrain` it first, or let it be",
+        )),
+        Action::StartMaintenance { .. } if node.health == Health::Dead => Err(refusal(
+            node,
+            "is dead, and its copies are being replaced already",
+        )),
         Action::StartMaintenance { until_ns }
             if !(1..=MAINTENANCE_MAX_NS).contains(&until_ns.saturating_sub(now_ns)) =>
         {
             let hours = MAINTENANCE_MAX_NS / 3_600_000_000_000;
-            let message =
-                format!("maintenance ends in the future, and within {hours} h; what takes longer is better drained");
+            let message = format!(
+                "maintenance ends in the future, and within {hours} h; what takes longer is better drained"
+            );
             Err(Refusal::new(ErrorCode::InvalidArgument, message))
         }
         _ => Ok(()),
@@ -133,7 +136,9 @@ impl State {
             Action::Drain => Ok(self.drain(now_ns, &node)),
             Action::Undrain => Ok(self.undrain(now_ns, &node)),
             Action::FinishDrain => self.finish_drain(now_ns, &node),
-            Action::StartMaintenance { until_ns } => Ok(self.start_maintenance(now_ns, &node, until_ns)),
+            Action::StartMaintenance { until_ns } => {
+                Ok(self.start_maintenance(now_ns, &node, until_ns))
+            }
             Action::EndMaintenance { expired } => {
                 match node.admin {
                     Admin::Maintenance { until_ns } if expired && now_ns < until_ns => {
@@ -142,9 +147,14 @@ impl State {
                             format!("maintenance of {} was prolonged", node.name),
                         ));
                     }
-                    Admin::Maintenance { .. } if expired => self.end_maintenance(now_ns, id, "its time is over"),
-                    Admin::Maintenance { .. } => self.end_maintenance(now_ns, id, "an administrator ended it"),
-                    Admin::InService | Admin::Draining | Admin::Drained | Admin::Decommissioned => {}
+                    Admin::Maintenance { .. } if expired => {
+                        self.end_maintenance(now_ns, id, "its time is over")
+                    }
+                    Admin::Maintenance { .. } => {
+                        self.end_maintenance(now_ns, id, "an administrator ended it")
+                    }
+                    Admin::InService | Admin::Draining | Admin::Drained | Admin::Decommissioned => {
+                    }
                 }
                 Ok(Reply::Done)
             }
@@ -161,9 +171,23 @@ impl State {
         }
         self.change_node(now_ns, node.id, |node| node.admin = Admin::Draining);
         // Normally every chunk on it needs another copy.
-        let all = Figure { chunks: node.chunk_count, bytes: node.chunk_bytes };
-        let Figure { chunks, bytes } = if self.is_recounting() { all } else { self.rests(node.id) };
-        self.event(now_ns, Fact::DrainStarted { node: node.id, chunks, bytes });
+        let all = Figure {
+            chunks: node.chunk_count,
+            bytes: node.chunk_bytes,
+        };
+        let Figure { chunks, bytes } = if self.is_recounting() {
+            all
+        } else {
+            self.rests(node.id)
+        };
+        self.event(
+            now_ns,
+            Fact::DrainStarted {
+                node: node.id,
+                chunks,
+                bytes,
+            },
+        );
         Reply::Done
     }
 
@@ -171,7 +195,13 @@ impl State {
         if node.is_leaving() {
             let Figure { chunks, .. } = self.rests(node.id);
             self.change_node(now_ns, node.id, |node| node.admin = Admin::InService);
-            self.event(now_ns, Fact::DrainCancelled { node: node.id, chunks });
+            self.event(
+                now_ns,
+                Fact::DrainCancelled {
+                    node: node.id,
+                    chunks,
+                },
+            );
         }
         Reply::Done
     }
@@ -184,25 +214,53 @@ impl State {
                 if node.share() == Share::Leaving
                     && self.rests(node.id) == Figure::default()
                     && !self.is_recounting() => {}
-            Admin::Draining | Admin::InService | Admin::Maintenance { .. } | Admin::Decommissioned => {
-                return Err(Refusal::new(ErrorCode::Stale, format!("{} is not drained yet", node.name)));
+            Admin::Draining
+            | Admin::InService
+            | Admin::Maintenance { .. }
+            | Admin::Decommissioned => {
+                return Err(Refusal::new(
+                    ErrorCode::Stale,
+                    format!("{} is not drained yet", node.name),
+                ));
             }
         }
         self.change_node(now_ns, node.id, |node| node.admin = Admin::Drained);
-        let (chunks, bytes) = (node.chunk_count, node.chunk_bytes);
-        self.event(now_ns, Fact::DrainDone { node: node.id, chunks, bytes });
+        let chunks = node.chunk_count;
+        let bytes = node.chunk_bytes;
+        self.event(
+            now_ns,
+            Fact::DrainDone {
+                node: node.id,
+                chunks,
+                bytes,
+            },
+        );
         Ok(Reply::Done)
     }
 
     fn start_maintenance(&mut self, now_ns: i64, node: &Node, until_ns: i64) -> Reply {
-        self.change_node(now_ns, node.id, |node| node.admin = Admin::Maintenance { until_ns });
-        self.event(now_ns, Fact::MaintenanceStarted { node: node.id, until_ns });
+        self.change_node(now_ns, node.id, |node| {
+            node.admin = Admin::Maintenance { until_ns }
+        });
+        self.event(
+            now_ns,
+            Fact::MaintenanceStarted {
+                node: node.id,
+                until_ns,
+            },
+        );
         Reply::Done
     }
 
     pub(super) fn end_maintenance(&mut self, now_ns: i64, id: NodeId, reason: &str) {
         self.change_node(now_ns, id, |node| node.admin = Admin::InService);
-        self.event(now_ns, Fact::MaintenanceEnded { node: id, reason: reason.to_owned() });
+        self.event(
+            now_ns,
+            Fact::MaintenanceEnded {
+                node: id,
+                reason: reason.to_owned(),
+            },
+        );
     }
 
     /// Checks again what would be lost, because much may have happened since the administrator looked.
@@ -219,21 +277,41 @@ impl State {
             self.end_maintenance(now_ns, node.id, "the node is removed");
         }
         self.change_node(now_ns, node.id, |node| node.admin = Admin::Decommissioned);
-        let (endangered, lost) = (impact.endangered.chunks, impact.lost.chunks);
-        self.event(now_ns, Fact::NodeRemoved { node: node.id, endangered, lost });
+        let endangered = impact.endangered.chunks;
+        let lost = impact.lost.chunks;
+        self.event(
+            now_ns,
+            Fact::NodeRemoved {
+                node: node.id,
+                endangered,
+                lost,
+            },
+        );
         Ok(Reply::Done)
     }
 
     /// Why a node cannot be removed without `lose`; `None` if it can.
     #[must_use]
     pub fn removal_obstacle(&self, node: &Node, impact: &Impact) -> Option<String> {
-        let Impact { endangered, lost, spare, to_copy, .. } = impact;
+        let Impact {
+            endangered,
+            lost,
+            spare,
+            to_copy,
+            ..
+        } = impact;
         let mut given_up = Vec::new();
         if lost.chunks > 0 {
-            given_up.push(format!("{} chunks of which no other node that answers has a copy", lost.chunks));
+            given_up.push(format!(
+                "{} chunks of which no other node that answers has a copy",
+                lost.chunks
+            ));
         }
         if endangered.chunks > 0 {
-            given_up.push(format!("{} chunks that would have one copy left that answers", endangered.chunks));
+            given_up.push(format!(
+                "{} chunks that would have one copy left that answers",
+                endangered.chunks
+            ));
         }
         if node.health == Health::Dead && spare.chunks > 0 {
             let n = spare.chunks;
@@ -250,10 +328,14 @@ impl State {
         }
         match (node.health, node.is_leaving()) {
             (Health::Dead, _) => None,
-            (Health::Alive | Health::Suspect, false) => Some("is in service: drain it first".to_owned()),
+            (Health::Alive | Health::Suspect, false) => {
+                Some("is in service: drain it first".to_owned())
+            }
             (Health::Alive | Health::Suspect, true) => match self.rests(node.id).chunks {
                 0 => None,
-                n => Some(format!("is not drained yet: {n} chunks have too few copies elsewhere")),
+                n => Some(format!(
+                    "is not drained yet: {n} chunks have too few copies elsewhere"
+                )),
             },
         }
     }
@@ -262,18 +344,37 @@ impl State {
     /// chunk.
     #[must_use]
     pub fn removal_impact(&self, node: &Node) -> Impact {
-        let Ties { last: lost, second, lacking } = self.ties.get(&node.id).copied().unwrap_or_default();
+        let Ties {
+            last: lost,
+            second,
+            lacking,
+        } = self.ties.get(&node.id).copied().unwrap_or_default();
         match node.share() {
-            Share::Lost => Impact { lost, spare: second, to_copy: lacking, ..Impact::default() },
-            Share::Leaving | Share::Counted => Impact { lost, endangered: second, ..Impact::default() },
+            Share::Lost => Impact {
+                lost,
+                spare: second,
+                to_copy: lacking,
+                ..Impact::default()
+            },
+            Share::Leaving | Share::Counted => Impact {
+                lost,
+                endangered: second,
+                ..Impact::default()
+            },
         }
     }
 
     /// What the absence of a node would mean. Copies on other silent nodes do not count, because these nodes may never
     /// return. Visits every chunk on the node as long as `go_on` allows it, and calls `each` for those that would be
     /// endangered (`false`) or lost (`true`).
-    pub fn impact(&self, id: NodeId, go_on: impl FnMut() -> bool, each: &mut dyn FnMut(ChunkId, bool)) -> Impact {
-        let (share, wanted) = (self.share(id), self.settings().replication);
+    pub fn impact(
+        &self,
+        id: NodeId,
+        go_on: impl FnMut() -> bool,
+        each: &mut dyn FnMut(ChunkId, bool),
+    ) -> Impact {
+        let share = self.share(id);
+        let wanted = self.settings().replication;
         let mut impact = Impact::default();
         let ids = self.chunks_on(id, None).take_while(with_time(go_on));
         for (chunk_id, chunk) in ids.filter_map(|chunk| Some((chunk, self.chunk(chunk)?))) {
@@ -310,7 +411,12 @@ impl State {
     /// The copies of a chunk on other nodes than `id` that answer.
     fn others(&self, chunk: &Chunk, id: NodeId) -> Others {
         let mut others = Others::default();
-        for node in chunk.replicas.iter().filter(|node| **node != id).filter_map(|node| self.node(*node)) {
+        for node in chunk
+            .replicas
+            .iter()
+            .filter(|node| **node != id)
+            .filter_map(|node| self.node(*node))
+        {
             if node.health == Health::Alive && node.share() != Share::Lost {
                 others.live += 1;
                 others.counted += u32::from(node.share() == Share::Counted);
@@ -349,8 +455,14 @@ impl State {
             return paths;
         }
         for id in self.versions_with(chunks, go_on) {
-            let Some((version, path)) = self.versions.get(&id).zip(self.path_of_version(id)) else { continue };
-            for chunk in version.chunks.iter().filter(|chunk| chunks.contains(*chunk)) {
+            let Some((version, path)) = self.versions.get(&id).zip(self.path_of_version(id)) else {
+                continue;
+            };
+            for chunk in version
+                .chunks
+                .iter()
+                .filter(|chunk| chunks.contains(*chunk))
+            {
                 paths.entry(*chunk).or_insert_with(|| Arc::clone(&path));
             }
             if paths.len() == chunks.len() {
@@ -387,5 +499,8 @@ fn fate(others: Others, share: Share, wanted: u32) -> Fate {
 }
 
 fn refusal(node: &Node, why: &str) -> Refusal {
-    Refusal::new(ErrorCode::NotPermitted, format!("storage node {} (number {}) {why}", node.name, node.id))
+    Refusal::new(
+        ErrorCode::NotPermitted,
+        format!("storage node {} (number {}) {why}", node.name, node.id),
+    )
 }

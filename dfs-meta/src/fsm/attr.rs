@@ -23,13 +23,23 @@ const XATTR_TOTAL_MAX: usize = 256 << 10;
 const TOLD_AGE_MAX_NS: u64 = 3_000_000_000;
 
 impl State {
-    pub(super) fn set_attr(&mut self, now_ns: i64, session: SessionId, ino: InodeId, set: &SetAttr) -> Outcome {
-        self.visible(Some(session), ino).map_err(|code| Self::refuse_ino(code, ino))?;
+    pub(super) fn set_attr(
+        &mut self,
+        now_ns: i64,
+        session: SessionId,
+        ino: InodeId,
+        set: &SetAttr,
+    ) -> Outcome {
+        self.visible(Some(session), ino)
+            .map_err(|code| Self::refuse_ino(code, ino))?;
         self.touch(ino, |inode| inode.set(now_ns, set));
         Ok(self.mutated(ino))
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one operation, named at its only call")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the fields of one operation, named at its only call"
+    )]
     pub(super) fn set_xattr(
         &mut self,
         now_ns: i64,
@@ -40,8 +50,11 @@ impl State {
         create: bool,
         replace: bool,
     ) -> Outcome {
-        let inode = self.visible(Some(session), ino).map_err(|code| Self::refuse_ino(code, ino))?;
-        check_xattr(inode, name, value, create, replace).map_err(|code| Self::refuse_ino(code, ino))?;
+        let inode = self
+            .visible(Some(session), ino)
+            .map_err(|code| Self::refuse_ino(code, ino))?;
+        check_xattr(inode, name, value, create, replace)
+            .map_err(|code| Self::refuse_ino(code, ino))?;
         self.touch(ino, |inode| {
             let xattrs = inode.xattrs.get_or_insert_default();
             Arc::make_mut(xattrs).insert(name.to_vec(), value.to_vec());
@@ -50,9 +63,21 @@ impl State {
         Ok(self.mutated(ino))
     }
 
-    pub(super) fn remove_xattr(&mut self, now_ns: i64, session: SessionId, ino: InodeId, name: &[u8]) -> Outcome {
-        let inode = self.visible(Some(session), ino).map_err(|code| Self::refuse_ino(code, ino))?;
-        if !inode.xattrs.as_ref().is_some_and(|xattrs| xattrs.contains_key(name)) {
+    pub(super) fn remove_xattr(
+        &mut self,
+        now_ns: i64,
+        session: SessionId,
+        ino: InodeId,
+        name: &[u8],
+    ) -> Outcome {
+        let inode = self
+            .visible(Some(session), ino)
+            .map_err(|code| Self::refuse_ino(code, ino))?;
+        if !inode
+            .xattrs
+            .as_ref()
+            .is_some_and(|xattrs| xattrs.contains_key(name))
+        {
             return Err(Self::refuse_ino(ErrorCode::NoAttribute, ino));
         }
         self.touch(ino, |inode| {
@@ -84,7 +109,13 @@ impl Inode {
     }
 }
 
-fn check_xattr(inode: &Inode, name: &[u8], value: &[u8], create: bool, replace: bool) -> Result<(), ErrorCode> {
+fn check_xattr(
+    inode: &Inode,
+    name: &[u8],
+    value: &[u8],
+    create: bool,
+    replace: bool,
+) -> Result<(), ErrorCode> {
     if name.len() > XATTR_NAME_MAX {
         return Err(ErrorCode::NameTooLong);
     }
@@ -94,7 +125,9 @@ fn check_xattr(inode: &Inode, name: &[u8], value: &[u8], create: bool, replace: 
     if value.len() > XATTR_SIZE_MAX {
         return Err(ErrorCode::TooLarge);
     }
-    let (mut names, mut values, mut exists) = (name.len() + 1, value.len(), false);
+    let mut names = name.len() + 1;
+    let mut values = value.len();
+    let mut exists = false;
     for (other, value) in inode.xattrs.iter().flat_map(|xattrs| xattrs.iter()) {
         if other == name {
             exists = true;

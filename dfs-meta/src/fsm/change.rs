@@ -21,12 +21,16 @@ pub enum Change {
 
 impl State {
     pub(super) fn entry_changed(&mut self, parent: InodeId, name: &Name) {
-        self.changes.push(Change::Entry { parent, name: name.clone() });
+        self.changes.push(Change::Entry {
+            parent,
+            name: name.clone(),
+        });
     }
 
     /// Reports the change, unless only the writer can see the inode.
     pub(super) fn inode_changed(&mut self, ino: InodeId) {
-        if !self.unpublished.contains_key(&ino) && self.changes.last() != Some(&Change::Inode(ino)) {
+        if !self.unpublished.contains_key(&ino) && self.changes.last() != Some(&Change::Inode(ino))
+        {
             self.changes.push(Change::Inode(ino));
         }
     }

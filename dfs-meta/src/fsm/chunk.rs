@@ -53,7 +53,11 @@ impl ChunkStats {
     /// Adds the chunk to the figures, or removes it.
     fn count(self, counters: &mut Counters, wanted: u32, enter: bool) {
         let change = |figure: &mut u64, by: u64| {
-            *figure = if enter { figure.saturating_add(by) } else { figure.saturating_sub(by) };
+            *figure = if enter {
+                figure.saturating_add(by)
+            } else {
+                figure.saturating_sub(by)
+            };
         };
         if self.garbage {
             change(&mut counters.garbage_chunks, 1);
@@ -75,7 +79,10 @@ impl ChunkStats {
                 }
             }
         }
-        change(&mut counters.over_replicated, u64::from(self.is_over_replicated(wanted)));
+        change(
+            &mut counters.over_replicated,
+            u64::from(self.is_over_replicated(wanted)),
+        );
         if self.published {
             change(&mut counters.chunks, 1);
             change(&mut counters.published_bytes, self.length);
@@ -111,17 +118,32 @@ impl State {
 
     /// Like [`State::change_chunk`], but keeps a chunk without references, because the caller adds one or removes the
     /// chunk. `moved` is a node whose copies counted differently before. Returns whether the chunk has no reference.
-    fn edit_chunk(&mut self, id: ChunkId, moved: Option<(NodeId, Share)>, change: impl FnOnce(&mut Chunk)) -> bool {
+    fn edit_chunk(
+        &mut self,
+        id: ChunkId,
+        moved: Option<(NodeId, Share)>,
+        change: impl FnOnce(&mut Chunk),
+    ) -> bool {
         let wanted = self.wanted(id);
-        let stake = self.chunks.get(&id).and_then(|chunk| self.stake(id, chunk, moved));
-        let Some(chunk) = self.chunks.get_mut(&id) else { return false };
+        let stake = self
+            .chunks
+            .get(&id)
+            .and_then(|chunk| self.stake(id, chunk, moved));
+        let Some(chunk) = self.chunks.get_mut(&id) else {
+            return false;
+        };
         let before = ChunkStats::of(chunk);
         change(chunk);
         let after = ChunkStats::of(chunk);
         let has_none = chunk.refs() == 0;
         if before != after {
-            stake.iter().for_each(|stake| self.count_stake(stake, false));
-            let stake = self.chunks.get(&id).and_then(|chunk| self.stake(id, chunk, None));
+            stake
+                .iter()
+                .for_each(|stake| self.count_stake(stake, false));
+            let stake = self
+                .chunks
+                .get(&id)
+                .and_then(|chunk| self.stake(id, chunk, None));
             stake.iter().for_each(|stake| self.count_stake(stake, true));
             before.count(&mut self.counters, wanted, false);
             after.count(&mut self.counters, wanted, true);
@@ -131,7 +153,10 @@ impl State {
             if after.is_under_replicated(wanted) {
                 self.under_replicated.insert((after.live, id));
             }
-            match (before.is_over_replicated(wanted), after.is_over_replicated(wanted)) {
+            match (
+                before.is_over_replicated(wanted),
+                after.is_over_replicated(wanted),
+            ) {
                 (false, true) => drop(self.over_replicated.insert(id)),
                 (true, false) => drop(self.over_replicated.remove(&id)),
                 (false, false) | (true, true) => {}
@@ -142,7 +167,9 @@ impl State {
 
     /// Forgets a chunk without references; its copies are to be deleted.
     fn doom(&mut self, id: ChunkId) {
-        let Some(chunk) = self.chunks.remove(&id) else { return };
+        let Some(chunk) = self.chunks.remove(&id) else {
+            return;
+        };
         for node in chunk.replicas.iter().copied() {
             self.unindex_copy(node, id);
             self.count_on_node(node, chunk.length, false);
@@ -155,7 +182,9 @@ impl State {
     pub(super) fn forget_chunk(&mut self, id: ChunkId) {
         // Takes the chunk out of the figures.
         self.edit_chunk(id, None, |chunk| chunk.held = 0);
-        let Some(chunk) = self.chunks.remove(&id) else { return };
+        let Some(chunk) = self.chunks.remove(&id) else {
+            return;
+        };
         for node in chunk.replicas.iter().copied() {
             self.unindex_copy(node, id);
             self.count_on_node(node, chunk.length, false);
@@ -164,14 +193,29 @@ impl State {
 
     /// Adds replicas to the record of a chunk. Creates the record if there is none, but without a reference: the caller
     /// adds one.
-    pub(super) fn learn_chunk(&mut self, id: ChunkId, length: u32, sha256: [u8; 32], replicas: &[NodeId]) {
+    pub(super) fn learn_chunk(
+        &mut self,
+        id: ChunkId,
+        length: u32,
+        sha256: [u8; 32],
+        replicas: &[NodeId],
+    ) {
         if id.is_zero() {
             return;
         }
         if !self.chunks.contains_key(&id) {
             let replicas = Holders::NONE;
-            let chunk =
-                Chunk { length, sha256, replicas, live: 0, leaving: 0, published: 0, trashed: 0, garbage: 0, held: 0 };
+            let chunk = Chunk {
+                length,
+                sha256,
+                replicas,
+                live: 0,
+                leaving: 0,
+                published: 0,
+                trashed: 0,
+                garbage: 0,
+                held: 0,
+            };
             self.chunks.insert(id, chunk);
         }
         for node in replicas {
@@ -189,7 +233,9 @@ impl State {
         if !self.may_hold(node, id) {
             return;
         }
-        let Some(chunk) = self.chunks.get(&id) else { return };
+        let Some(chunk) = self.chunks.get(&id) else {
+            return;
+        };
         if chunk.replicas.contains(&node) {
             return;
         }
@@ -204,7 +250,9 @@ impl State {
     }
 
     pub(super) fn remove_replica(&mut self, id: ChunkId, node: NodeId) {
-        let Some(chunk) = self.chunks.get(&id) else { return };
+        let Some(chunk) = self.chunks.get(&id) else {
+            return;
+        };
         if !chunk.replicas.contains(&node) {
             return;
         }
@@ -220,7 +268,9 @@ impl State {
 
     /// How the copies on a node should count. While they are being recounted, some still count differently.
     pub(super) fn share(&self, node: NodeId) -> Share {
-        self.nodes.get(&node).map_or(Share::Lost, |node| node.share())
+        self.nodes
+            .get(&node)
+            .map_or(Share::Lost, |node| node.share())
     }
 
     /// Marks a copy for deletion. `length` is 0 if it is unknown.
@@ -230,13 +280,17 @@ impl State {
         }
         self.doomed.insert((node, id), length);
         let on = self.doomed_on.entry(node).or_default();
-        (on.copies, on.bytes) = (on.copies + 1, on.bytes + u64::from(length));
+        on.copies = on.copies + 1;
+        on.bytes = on.bytes + u64::from(length);
     }
 
     pub(super) fn remove_doomed(&mut self, node: NodeId, id: ChunkId) -> bool {
-        let Some(length) = self.doomed.remove(&(node, id)) else { return false };
+        let Some(length) = self.doomed.remove(&(node, id)) else {
+            return false;
+        };
         if let Some(on) = self.doomed_on.get_mut(&node) {
-            (on.copies, on.bytes) = (on.copies - 1, on.bytes - u64::from(length));
+            on.copies = on.copies - 1;
+            on.bytes = on.bytes - u64::from(length);
             if on.copies == 0 {
                 self.doomed_on.remove(&node);
             }
@@ -269,7 +323,8 @@ impl State {
 
     /// Adds a chunk to the figures and indexes, or removes it.
     pub(super) fn tally(&mut self, id: ChunkId, chunk: &Chunk, enter: bool) {
-        let (stats, wanted) = (ChunkStats::of(chunk), self.wanted(id));
+        let stats = ChunkStats::of(chunk);
+        let wanted = self.wanted(id);
         stats.count(&mut self.counters, wanted, enter);
         match (stats.is_under_replicated(wanted), enter) {
             (true, true) => drop(self.under_replicated.insert((chunk.live(), id))),
@@ -281,12 +336,18 @@ impl State {
             (true, false) => drop(self.over_replicated.remove(&id)),
             (false, _) => {}
         }
-        self.stake(id, chunk, None).iter().for_each(|stake| self.count_stake(stake, enter));
+        self.stake(id, chunk, None)
+            .iter()
+            .for_each(|stake| self.count_stake(stake, enter));
     }
 
     /// Changes the repair limits, if the new ones are valid.
     pub(super) fn set_repair_limits(&mut self, limits: RepairLimits) -> Outcome {
-        let RepairLimits { streams_per_node, streams_total, .. } = limits;
+        let RepairLimits {
+            streams_per_node,
+            streams_total,
+            ..
+        } = limits;
         let sane = (1..=RepairLimits::STREAMS_PER_NODE_MAX).contains(&streams_per_node)
             && (1..=RepairLimits::STREAMS_TOTAL_MAX).contains(&streams_total);
         if !sane {
@@ -305,8 +366,13 @@ impl State {
 /// Reports.
 impl State {
     pub(super) fn commit_chunks(&mut self, receipts: &[Receipt]) -> Reply {
-        let skipped = receipts.iter().filter(|receipt| !self.commit_chunk(receipt)).map(|receipt| receipt.chunk);
-        Reply::Chunks { skipped: skipped.collect() }
+        let skipped = receipts
+            .iter()
+            .filter(|receipt| !self.commit_chunk(receipt))
+            .map(|receipt| receipt.chunk);
+        Reply::Chunks {
+            skipped: skipped.collect(),
+        }
     }
 
     /// Processes a receipt. If no published version lists the chunk yet, the pending version holds it from now on, even
@@ -316,26 +382,45 @@ impl State {
             let agrees = (chunk.length, chunk.sha256) == (receipt.length, receipt.sha256);
             let is_acknowledged = chunk.is_acknowledged();
             if agrees {
-                self.learn_chunk(receipt.chunk, receipt.length, receipt.sha256, &receipt.replicas);
+                self.learn_chunk(
+                    receipt.chunk,
+                    receipt.length,
+                    receipt.sha256,
+                    &receipt.replicas,
+                );
                 if !is_acknowledged {
                     self.hold(receipt.file, receipt.chunk);
                 }
             }
             return agrees;
         }
-        let Some(pending) = self.pending.get(&receipt.file) else { return false };
+        let Some(pending) = self.pending.get(&receipt.file) else {
+            return false;
+        };
         let fits = (1..=pending.chunk_size).contains(&receipt.length) && !receipt.chunk.is_zero();
-        if !fits || !receipt.replicas.iter().any(|node| self.may_hold(*node, receipt.chunk)) {
+        if !fits
+            || !receipt
+                .replicas
+                .iter()
+                .any(|node| self.may_hold(*node, receipt.chunk))
+        {
             return false;
         }
-        self.learn_chunk(receipt.chunk, receipt.length, receipt.sha256, &receipt.replicas);
+        self.learn_chunk(
+            receipt.chunk,
+            receipt.length,
+            receipt.sha256,
+            &receipt.replicas,
+        );
         self.hold(receipt.file, receipt.chunk);
         true
     }
 
     /// Makes a pending version hold a recorded chunk, unless it already does.
     fn hold(&mut self, file: FileId, chunk: ChunkId) {
-        let Some(pending) = self.pending.get_mut(&file) else { return };
+        let Some(pending) = self.pending.get_mut(&file) else {
+            return;
+        };
         if pending.held.insert(chunk).is_none() {
             self.change_chunk(chunk, |chunk| chunk.held += 1);
         }
@@ -366,15 +451,23 @@ impl State {
     }
 
     pub(super) fn confirm_deleted(&mut self, node: NodeId, chunks: &[ChunkId]) -> Reply {
-        let skipped = chunks.iter().filter(|id| !self.remove_doomed(node, **id)).copied();
-        Reply::Chunks { skipped: skipped.collect() }
+        let skipped = chunks
+            .iter()
+            .filter(|id| !self.remove_doomed(node, **id))
+            .copied();
+        Reply::Chunks {
+            skipped: skipped.collect(),
+        }
     }
 
     /// Dooms unknown chunks. Checks again that nothing references them, because a version may have been published since
     /// the proposal.
     pub(super) fn doom_unknown(&mut self, node: NodeId, chunks: &[(ChunkId, FileId)]) -> Outcome {
         if !self.nodes.get(&node).is_some_and(|node| node.is_member()) {
-            return Err(Refusal::new(ErrorCode::NotFound, format!("node {node} is not registered")));
+            return Err(Refusal::new(
+                ErrorCode::NotFound,
+                format!("node {node} is not registered"),
+            ));
         }
         if self.restored.is_some() {
             let message = "the metadata was restored: what it does not know is kept until `dfsctl meta restore-finish`";

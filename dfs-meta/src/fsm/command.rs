@@ -19,7 +19,8 @@
 //! [`State::rules`]: super::State::rules
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr, Uuid,
+    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr,
+    Uuid,
     layout::{CHUNK_SIZE_DEFAULT, Replicas},
     node::Health,
 };
@@ -80,14 +81,22 @@ impl Settings {
             );
             return Err(Refusal::new(ErrorCode::InvalidArgument, message));
         }
-        Ok(Self { replication, write_quorum, ..self })
+        Ok(Self {
+            replication,
+            write_quorum,
+            ..self
+        })
     }
 }
 
 impl Default for Settings {
     /// Chunks of 4 MiB, three copies, two before a write is acknowledged.
     fn default() -> Self {
-        Self { chunk_size: CHUNK_SIZE_DEFAULT, replication: 3, write_quorum: 2 }
+        Self {
+            chunk_size: CHUNK_SIZE_DEFAULT,
+            replication: 3,
+            write_quorum: 2,
+        }
     }
 }
 
@@ -113,7 +122,11 @@ impl RepairLimits {
 impl Default for RepairLimits {
     /// As fast as disks and networks allow, because the load costs less than another failure before the repair is done.
     fn default() -> Self {
-        Self { streams_per_node: 4, streams_total: 1024, bytes_per_s: 0 }
+        Self {
+            streams_per_node: 4,
+            streams_total: 1024,
+            bytes_per_s: 0,
+        }
     }
 }
 
@@ -569,7 +582,10 @@ impl Refusal {
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let mut message = message.into();
         if message.len() > Self::MESSAGE_MAX {
-            let end = (0..=Self::MESSAGE_MAX).rev().find(|at| message.is_char_boundary(*at)).unwrap_or(0);
+            let end = (0..=Self::MESSAGE_MAX)
+                .rev()
+                .find(|at| message.is_char_boundary(*at))
+                .unwrap_or(0);
             message.truncate(end);
             message.push_str("...");
         }
@@ -591,12 +607,18 @@ mod code_number {
     use dfs_common::ErrorCode;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(super) fn serialize<S: Serializer>(code: &ErrorCode, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        code: &ErrorCode,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.serialize_u32(*code as u32)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ErrorCode, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<ErrorCode, D::Error> {
         let number = u32::deserialize(deserializer)?;
-        ErrorCode::from_wire(number).ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
+        ErrorCode::from_wire(number)
+            .ok_or_else(|| D::Error::custom(format!("unknown error code {number}")))
     }
 }

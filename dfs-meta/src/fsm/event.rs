@@ -104,7 +104,10 @@ impl Value for String {
 
     fn clip(&mut self) {
         if self.len() > TEXT_MAX {
-            let end = (0..=TEXT_MAX).rev().find(|at| self.is_char_boundary(*at)).unwrap_or(0);
+            let end = (0..=TEXT_MAX)
+                .rev()
+                .find(|at| self.is_char_boundary(*at))
+                .unwrap_or(0);
             self.truncate(end);
         }
     }
@@ -277,13 +280,24 @@ pub(super) struct EventLog {
 impl EventLog {
     fn push(&mut self, now_ns: i64, mut fact: Fact) {
         fact.clip();
-        let newest_ns = self.kept.get_max().map_or(i64::MIN, |(_, event)| event.at_ns);
+        let newest_ns = self
+            .kept
+            .get_max()
+            .map_or(i64::MIN, |(_, event)| event.at_ns);
         self.last += 1;
-        let event = Event { number: self.last, at_ns: now_ns.max(newest_ns), fact };
+        let event = Event {
+            number: self.last,
+            at_ns: now_ns.max(newest_ns),
+            fact,
+        };
         self.bytes += event.encoded_bytes();
         self.kept.insert(self.last, Arc::new(event));
         while self.kept.len() > EVENTS_MAX || self.bytes > BYTES_MAX {
-            let Some((number, oldest)) = self.kept.get_min().map(|(number, event)| (*number, Arc::clone(event))) else {
+            let Some((number, oldest)) = self
+                .kept
+                .get_min()
+                .map(|(number, event)| (*number, Arc::clone(event)))
+            else {
                 break;
             };
             self.kept.remove(&number);
@@ -301,12 +315,18 @@ impl EventLog {
 
     /// An empty log whose newest event has the number `last`. [`EventLog::restore`] adds the events.
     pub(super) fn behind(last: u64) -> Self {
-        Self { last, ..Self::default() }
+        Self {
+            last,
+            ..Self::default()
+        }
     }
 
     /// Adds an event from a snapshot. Events must come in order.
     pub(super) fn restore(&mut self, event: Arc<Event>) -> Result<(), &'static str> {
-        let follows = self.kept.get_max().is_none_or(|(last, _)| last + 1 == event.number);
+        let follows = self
+            .kept
+            .get_max()
+            .is_none_or(|(last, _)| last + 1 == event.number);
         if !follows || event.number > self.last {
             return Err("an event out of order");
         }
@@ -319,15 +339,29 @@ impl EventLog {
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
         let numbers: Vec<u64> = self.kept.keys().copied().collect();
-        if !numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]) || numbers.last().is_some_and(|n| *n != self.last) {
-            faults.push(format!("event numbers have gaps or do not end with {}", self.last));
+        if !numbers.windows(2).all(|pair| pair[0] + 1 == pair[1])
+            || numbers.last().is_some_and(|n| *n != self.last)
+        {
+            faults.push(format!(
+                "event numbers have gaps or do not end with {}",
+                self.last
+            ));
         }
-        if !self.kept.values().zip(self.kept.values().skip(1)).all(|(a, b)| a.at_ns <= b.at_ns) {
+        if !self
+            .kept
+            .values()
+            .zip(self.kept.values().skip(1))
+            .all(|(a, b)| a.at_ns <= b.at_ns)
+        {
             faults.push("the times of events fall".to_owned());
         }
         let bytes: u64 = self.kept.values().map(|event| event.encoded_bytes()).sum();
         if bytes != self.bytes || bytes > BYTES_MAX || numbers.len() > EVENTS_MAX {
-            faults.push(format!("{} events of {bytes} bytes, {} said", numbers.len(), self.bytes));
+            faults.push(format!(
+                "{} events of {bytes} bytes, {} said",
+                numbers.len(),
+                self.bytes
+            ));
         }
         faults
     }
@@ -342,7 +376,10 @@ impl State {
     /// Events after number `after`, oldest first.
     pub fn events_after(&self, after: u64) -> impl Iterator<Item = &Event> + '_ {
         let start = std::ops::Bound::Excluded(after);
-        self.events.kept.range::<_, u64>((start, std::ops::Bound::Unbounded)).map(|(_, event)| event.as_ref())
+        self.events
+            .kept
+            .range::<_, u64>((start, std::ops::Bound::Unbounded))
+            .map(|(_, event)| event.as_ref())
     }
 
     /// Number of the newest event, 0 before the first.

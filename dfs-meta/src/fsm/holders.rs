@@ -19,7 +19,10 @@ pub struct Holders(Repr);
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Repr {
     /// The first `length` of `nodes`; the others are 0, so that equal lists are equal.
-    Few { length: u8, nodes: [NodeId; INLINE_NODES_MAX] },
+    Few {
+        length: u8,
+        nodes: [NodeId; INLINE_NODES_MAX],
+    },
     #[expect(clippy::box_collection, reason = "one word instead of three")]
     Many(Box<Vec<NodeId>>),
 }
@@ -29,7 +32,10 @@ const NO_NODE: NodeId = NodeId(0);
 
 impl Holders {
     /// No nodes.
-    pub(super) const NONE: Self = Self(Repr::Few { length: 0, nodes: [NO_NODE; INLINE_NODES_MAX] });
+    pub(super) const NONE: Self = Self(Repr::Few {
+        length: 0,
+        nodes: [NO_NODE; INLINE_NODES_MAX],
+    });
 
     /// Adds a node, unless it is there already.
     pub(super) fn add(&mut self, node: NodeId) {
@@ -100,12 +106,18 @@ pub(super) fn first_with(prefix: u32) -> ChunkId {
 impl State {
     /// Adds a copy to the index.
     pub(super) fn index_copy(&mut self, node: NodeId, id: ChunkId) {
-        self.chunks_by_node.entry(node).or_default().insert(prefix(id));
+        self.chunks_by_node
+            .entry(node)
+            .or_default()
+            .insert(prefix(id));
     }
 
     /// Removes a copy from the index. The caller updates or removes the chunk's record immediately before or after.
     pub(super) fn unindex_copy(&mut self, node: NodeId, id: ChunkId) {
-        if self.held_alike(node, prefix(id)).any(|(other, _)| other != id) {
+        if self
+            .held_alike(node, prefix(id))
+            .any(|(other, _)| other != id)
+        {
             return;
         }
         if let Some(held) = self.chunks_by_node.get_mut(&node) {
@@ -117,7 +129,11 @@ impl State {
     }
 
     /// The chunks with this prefix that a node holds.
-    pub(super) fn held_alike(&self, node: NodeId, prefix: u32) -> impl Iterator<Item = (ChunkId, &Chunk)> {
+    pub(super) fn held_alike(
+        &self,
+        node: NodeId,
+        prefix: u32,
+    ) -> impl Iterator<Item = (ChunkId, &Chunk)> {
         self.chunks
             .range(first_with(prefix)..)
             .take_while(move |(id, _)| super::holders::prefix(**id) == prefix)
@@ -126,9 +142,17 @@ impl State {
     }
 
     /// Referenced chunks that a node holds according to the records, sorted, starting after `after`.
-    pub fn chunks_on(&self, node: NodeId, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
+    pub fn chunks_on(
+        &self,
+        node: NodeId,
+        after: Option<ChunkId>,
+    ) -> impl Iterator<Item = ChunkId> + '_ {
         let start = after.map_or(0, prefix);
-        let held = self.chunks_by_node.get(&node).into_iter().flat_map(move |held| held.range(start..));
+        let held = self
+            .chunks_by_node
+            .get(&node)
+            .into_iter()
+            .flat_map(move |held| held.range(start..));
         held.flat_map(move |prefix| self.held_alike(node, *prefix))
             .map(|(id, _)| id)
             .filter(move |id| after.is_none_or(|after| *id > after))

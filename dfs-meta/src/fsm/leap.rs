@@ -47,7 +47,9 @@ impl State {
     /// How far cluster time has leapt since `since_ns`, in nanoseconds.
     #[must_use]
     pub fn leapt_ns(&self, since_ns: i64) -> i64 {
-        let later = self.leaps.range((Bound::Excluded(since_ns), Bound::Unbounded));
+        let later = self
+            .leaps
+            .range((Bound::Excluded(since_ns), Bound::Unbounded));
         later.fold(0, |sum, (_, by_ns)| sum.saturating_add(*by_ns))
     }
 
@@ -59,7 +61,10 @@ impl State {
         age_ns: i64,
     ) -> impl Iterator<Item = (i64, T)> {
         removed.take_while(move |(since_ns, _)| {
-            now_ns.saturating_sub(*since_ns).saturating_sub(self.leapt_ns(*since_ns)) >= age_ns
+            now_ns
+                .saturating_sub(*since_ns)
+                .saturating_sub(self.leapt_ns(*since_ns))
+                >= age_ns
         })
     }
 }

@@ -102,7 +102,9 @@ impl Equivalent<Entry> for EntryRef<'_> {
 
 impl Comparable<Entry> for EntryRef<'_> {
     fn compare(&self, key: &Entry) -> Ordering {
-        self.0.cmp(&key.0).then_with(|| self.1.cmp(key.1.as_slice()))
+        self.0
+            .cmp(&key.0)
+            .then_with(|| self.1.cmp(key.1.as_slice()))
     }
 }
 
@@ -112,8 +114,13 @@ impl State {
     pub(super) fn insert_dentry(&mut self, parent: InodeId, name: Name, ino: InodeId) {
         self.entry_changed(parent, &name);
         let before = self.dentries.insert((parent, name.clone()), ino);
-        assert!(before.is_none(), "{name:?} in directory {parent} is taken by inode {before:?}");
-        let Some(inode) = self.inode_mut(ino) else { return };
+        assert!(
+            before.is_none(),
+            "{name:?} in directory {parent} is taken by inode {before:?}"
+        );
+        let Some(inode) = self.inode_mut(ino) else {
+            return;
+        };
         match inode.place.take() {
             Some((p, n)) => {
                 self.links.insert((ino, p, n));
@@ -125,10 +132,18 @@ impl State {
     }
 
     /// Removes a name, and returns its inode and the name.
-    pub(super) fn remove_dentry(&mut self, parent: InodeId, name: &[u8]) -> Option<(InodeId, Name)> {
+    pub(super) fn remove_dentry(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Option<(InodeId, Name)> {
         let ((_, name), ino) = self.dentries.remove_with_key(&EntryRef(parent, name))?;
         self.entry_changed(parent, &name);
-        if self.inodes.get(&ino).is_some_and(|inode| inode.place.is_some()) {
+        if self
+            .inodes
+            .get(&ino)
+            .is_some_and(|inode| inode.place.is_some())
+        {
             self.set_place(ino, None);
         } else if self.links.remove(&(ino, parent, name.clone())).is_some() {
             let mut left = self.places(ino);
@@ -152,7 +167,9 @@ impl State {
 
     fn places_listed(&self, ino: InodeId) -> impl Iterator<Item = &(InodeId, InodeId, Name)> + '_ {
         let first = (ino, InodeId(0), Name::from_slice(b""));
-        self.links.range(first..).take_while(move |(i, _, _)| *i == ino)
+        self.links
+            .range(first..)
+            .take_while(move |(i, _, _)| *i == ino)
     }
 
     /// Published names of an inode, in order of directory and name.
@@ -161,7 +178,10 @@ impl State {
         // Few inodes have several names, and those have only a few.
         let several: Vec<Entry> = match one {
             Some(_) => Vec::new(),
-            None => self.places_listed(ino).map(|(_, parent, name)| (*parent, name.clone())).collect(),
+            None => self
+                .places_listed(ino)
+                .map(|(_, parent, name)| (*parent, name.clone()))
+                .collect(),
         };
         one.into_iter().chain(several)
     }
@@ -175,10 +195,14 @@ impl State {
     /// Path from the root to a name in a directory. If it is too long, only its end.
     pub(super) fn path_of_entry(&self, parent: InodeId, name: &[u8]) -> Arc<[u8]> {
         let mut parts = vec![name];
-        let (mut at, mut length) = (parent, name.len() + 1);
+        let mut at = parent;
+        let mut length = name.len() + 1;
         while at != InodeId::ROOT {
-            let Some(Inode { body: Body::Directory { .. }, place: Some((above, name)), .. }) =
-                self.inodes.get(&at).map(AsRef::as_ref)
+            let Some(Inode {
+                body: Body::Directory { .. },
+                place: Some((above, name)),
+                ..
+            }) = self.inodes.get(&at).map(AsRef::as_ref)
             else {
                 break;
             };

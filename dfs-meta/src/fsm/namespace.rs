@@ -55,8 +55,16 @@ impl State {
         self.dentries.get(&EntryRef(parent, name)).copied()
     }
 
-    pub(super) fn resolve(&self, session: Option<SessionId>, parent: InodeId, name: &[u8]) -> Option<Entry> {
-        let own = session.and_then(|session| self.reservations.get(&(parent, Name::from_slice(name), session)));
+    pub(super) fn resolve(
+        &self,
+        session: Option<SessionId>,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Option<Entry> {
+        let own = session.and_then(|session| {
+            self.reservations
+                .get(&(parent, Name::from_slice(name), session))
+        });
         match own {
             Some(ino) => Some(Entry::Reserved(*ino)),
             None => self.published(parent, name).map(Entry::Published),
@@ -78,10 +86,16 @@ impl State {
     }
 
     /// The sessions that have reserved a name, with their inodes.
-    fn reserved<'a>(&'a self, parent: InodeId, name: &'a [u8]) -> impl Iterator<Item = (SessionId, InodeId)> + 'a {
+    fn reserved<'a>(
+        &'a self,
+        parent: InodeId,
+        name: &'a [u8],
+    ) -> impl Iterator<Item = (SessionId, InodeId)> + 'a {
         let first = (parent, Name::from_slice(name), SessionId(0));
-        let same =
-            self.reservations.range(first..).take_while(move |((p, n, _), _)| (*p, n.as_slice()) == (parent, name));
+        let same = self
+            .reservations
+            .range(first..)
+            .take_while(move |((p, n, _), _)| (*p, n.as_slice()) == (parent, name));
         same.map(|((_, _, session), ino)| (*session, *ino))
     }
 
@@ -95,8 +109,12 @@ impl State {
     /// Whether a directory has published or reserved entries. Reserved ones count, because their writers could not
     /// publish acknowledged data if the directory were removed.
     pub(super) fn is_occupied(&self, ino: InodeId) -> bool {
-        let reserved = self.reservations.range((ino, Name::from_slice(b""), SessionId(0))..).next();
-        self.names_after(ino, b"").next().is_some() || reserved.is_some_and(|((parent, _, _), _)| *parent == ino)
+        let reserved = self
+            .reservations
+            .range((ino, Name::from_slice(b""), SessionId(0))..)
+            .next();
+        self.names_after(ino, b"").next().is_some()
+            || reserved.is_some_and(|((parent, _, _), _)| *parent == ino)
     }
 }
 
@@ -105,10 +123,17 @@ impl State {
     /// Creates an inode with the owner and mode of `new`. In a setgid directory, it inherits the group, and a directory
     /// also inherits the setgid bit.
     fn make_inode(&mut self, now_ns: i64, new: &New<'_>, body: Body) -> InodeId {
-        let inherited =
-            self.inodes.get(&new.parent).filter(|parent| parent.mode & 0o2000 != 0).map(|parent| parent.gid);
+        let inherited = self
+            .inodes
+            .get(&new.parent)
+            .filter(|parent| parent.mode & 0o2000 != 0)
+            .map(|parent| parent.gid);
         let is_directory = matches!(body, Body::Directory { .. });
-        let setgid = if inherited.is_some() && is_directory { 0o2000 } else { 0 };
+        let setgid = if inherited.is_some() && is_directory {
+            0o2000
+        } else {
+            0
+        };
         let ino = InodeId(self.next_ino);
         self.next_ino += 1;
         let inode = Inode {
@@ -139,11 +164,17 @@ impl State {
 
     /// Updates the times of a directory whose entries have changed.
     pub(super) fn entries_changed(&mut self, now_ns: i64, ino: InodeId) {
-        self.touch(ino, |inode| (inode.mtime_ns, inode.ctime_ns) = (now_ns, now_ns));
+        self.touch(ino, |inode| {
+            (inode.mtime_ns, inode.ctime_ns) = (now_ns, now_ns)
+        });
     }
 
     pub(super) fn change_subdirs(&mut self, ino: InodeId, change: i32) {
-        if let Some(Inode { body: Body::Directory { subdirs, .. }, .. }) = self.inode_mut(ino) {
+        if let Some(Inode {
+            body: Body::Directory { subdirs, .. },
+            ..
+        }) = self.inode_mut(ino)
+        {
             *subdirs = subdirs.saturating_add_signed(change);
         }
     }
@@ -162,55 +193,122 @@ impl State {
         }
         if let Some(entry) = self.resolve(Some(session), new.parent, new.name) {
             let attr = self.attr(entry.ino());
-            if attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory) {
-                return Err(Self::refuse_name(ErrorCode::IsDirectory, new.parent, new.name));
+            if attr
+                .as_ref()
+                .is_some_and(|attr| attr.kind == FileKind::Directory)
+            {
+                return Err(Self::refuse_name(
+                    ErrorCode::IsDirectory,
+                    new.parent,
+                    new.name,
+                ));
             }
-            return Ok(Reply::Mutated { attr, file_id: None, existed: true });
+            return Ok(Reply::Mutated {
+                attr,
+                file_id: None,
+                existed: true,
+            });
         }
         self.check_fresh(file_id)?;
         let ino = self.make_inode(now_ns, new, Body::File { version: None });
         let name = Name::from_slice(new.name);
-        self.reservations.insert((new.parent, name.clone(), session), ino);
-        let reserved = Reserved { parent: new.parent, name, replaces: None };
-        self.unpublished.insert(ino, Unpublished { session, names: vec![reserved] });
+        self.reservations
+            .insert((new.parent, name.clone(), session), ino);
+        let reserved = Reserved {
+            parent: new.parent,
+            name,
+            replaces: None,
+        };
+        self.unpublished.insert(
+            ino,
+            Unpublished {
+                session,
+                names: vec![reserved],
+            },
+        );
         self.add_pending(now_ns, session, ino, file_id);
         self.entries_changed(now_ns, new.parent);
-        Ok(Reply::Mutated { attr: self.attr(ino), file_id: Some(file_id), existed: false })
+        Ok(Reply::Mutated {
+            attr: self.attr(ino),
+            file_id: Some(file_id),
+            existed: false,
+        })
     }
 
     pub(super) fn mkdir(&mut self, now_ns: i64, new: &New<'_>) -> Outcome {
-        let ino = self.make(now_ns, new, Body::Directory { parent: new.parent, subdirs: 0 })?;
+        let ino = self.make(
+            now_ns,
+            new,
+            Body::Directory {
+                parent: new.parent,
+                subdirs: 0,
+            },
+        )?;
         self.change_subdirs(new.parent, 1);
         Ok(self.mutated(ino))
     }
 
     pub(super) fn symlink(&mut self, now_ns: i64, new: &New<'_>, target: &[u8]) -> Outcome {
         if target.len() >= name::PATH_MAX {
-            return Err(Self::refuse_name(ErrorCode::NameTooLong, new.parent, new.name));
+            return Err(Self::refuse_name(
+                ErrorCode::NameTooLong,
+                new.parent,
+                new.name,
+            ));
         }
         if target.is_empty() || target.contains(&0) {
-            return Err(Self::refuse_name(ErrorCode::InvalidArgument, new.parent, new.name));
+            return Err(Self::refuse_name(
+                ErrorCode::InvalidArgument,
+                new.parent,
+                new.name,
+            ));
         }
-        let ino = self.make(now_ns, new, Body::Symlink { target: target.into() })?;
+        let ino = self.make(
+            now_ns,
+            new,
+            Body::Symlink {
+                target: target.into(),
+            },
+        )?;
         Ok(self.mutated(ino))
     }
 
-    pub(super) fn mknod(&mut self, now_ns: i64, new: &New<'_>, kind: FileKind, rdev: u32, file_id: FileId) -> Outcome {
+    pub(super) fn mknod(
+        &mut self,
+        now_ns: i64,
+        new: &New<'_>,
+        kind: FileKind,
+        rdev: u32,
+        file_id: FileId,
+    ) -> Outcome {
         let body = match kind {
             FileKind::Fifo | FileKind::Socket => Body::Special { kind, rdev: 0 },
             FileKind::CharDevice | FileKind::BlockDevice => Body::Special { kind, rdev },
             FileKind::File => {
                 self.check_fresh(file_id)?;
-                Body::File { version: Some(file_id) }
+                Body::File {
+                    version: Some(file_id),
+                }
             }
             FileKind::Directory | FileKind::Symlink => {
-                return Err(Self::refuse_name(ErrorCode::InvalidArgument, new.parent, new.name));
+                return Err(Self::refuse_name(
+                    ErrorCode::InvalidArgument,
+                    new.parent,
+                    new.name,
+                ));
             }
         };
         let ino = self.make(now_ns, new, body)?;
         if kind == FileKind::File {
-            let (chunk_size, published_s) = (self.settings.chunk_size, seconds(now_ns));
-            let version = Version { ino, size: 0, chunk_size, published_s, chunks: Slots::few(&[]) };
+            let chunk_size = self.settings.chunk_size;
+            let published_s = seconds(now_ns);
+            let version = Version {
+                ino,
+                size: 0,
+                chunk_size,
+                published_s,
+                chunks: Slots::few(&[]),
+            };
             self.versions.insert(file_id, Shared::new(version));
         }
         Ok(self.mutated(ino))
@@ -224,7 +322,9 @@ impl State {
         parent: InodeId,
         name: &[u8],
     ) -> Outcome {
-        let inode = self.visible(Some(session), ino).map_err(|code| Self::refuse_ino(code, ino))?;
+        let inode = self
+            .visible(Some(session), ino)
+            .map_err(|code| Self::refuse_ino(code, ino))?;
         if matches!(inode.body, Body::Directory { .. }) {
             return Err(Self::refuse_ino(ErrorCode::NotPermitted, ino));
         }
@@ -235,7 +335,11 @@ impl State {
         }
         let name = Name::from_slice(name);
         if let Some(unpublished) = self.unpublished.get_mut(&ino) {
-            unpublished.names.push(Reserved { parent, name: name.clone(), replaces: None });
+            unpublished.names.push(Reserved {
+                parent,
+                name: name.clone(),
+                replaces: None,
+            });
             self.reservations.insert((parent, name, session), ino);
         } else {
             self.insert_dentry(parent, name, ino);
@@ -251,11 +355,21 @@ impl State {
 
 /// Removing entries.
 impl State {
-    pub(super) fn unlink(&mut self, now_ns: i64, session: SessionId, parent: InodeId, name: &[u8]) -> Outcome {
+    pub(super) fn unlink(
+        &mut self,
+        now_ns: i64,
+        session: SessionId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Outcome {
         let refuse = |code| Self::refuse_name(code, parent, name);
         self.check_new(parent, name)?;
-        let entry = self.resolve(Some(session), parent, name).ok_or_else(|| refuse(ErrorCode::NotFound))?;
-        let mut left = self.attr(entry.ino()).ok_or_else(|| refuse(ErrorCode::NotFound))?;
+        let entry = self
+            .resolve(Some(session), parent, name)
+            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
+        let mut left = self
+            .attr(entry.ino())
+            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
         if left.kind == FileKind::Directory {
             return Err(refuse(ErrorCode::IsDirectory));
         }
@@ -270,13 +384,25 @@ impl State {
         left.nlink = left.nlink.saturating_sub(1);
         left.ctime_ns = now_ns;
         left.generation += 1;
-        Ok(Reply::Mutated { attr: Some(left), file_id: None, existed: false })
+        Ok(Reply::Mutated {
+            attr: Some(left),
+            file_id: None,
+            existed: false,
+        })
     }
 
-    pub(super) fn rmdir(&mut self, now_ns: i64, session: SessionId, parent: InodeId, name: &[u8]) -> Outcome {
+    pub(super) fn rmdir(
+        &mut self,
+        now_ns: i64,
+        session: SessionId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Outcome {
         let refuse = |code| Self::refuse_name(code, parent, name);
         self.check_new(parent, name)?;
-        let entry = self.resolve(Some(session), parent, name).ok_or_else(|| refuse(ErrorCode::NotFound))?;
+        let entry = self
+            .resolve(Some(session), parent, name)
+            .ok_or_else(|| refuse(ErrorCode::NotFound))?;
         self.directory(entry.ino()).map_err(refuse)?;
         if self.is_occupied(entry.ino()) {
             return Err(refuse(ErrorCode::NotEmpty));
@@ -287,8 +413,16 @@ impl State {
     }
 
     /// Removes a published name, and also the inode if that was its last name. A directory must be empty.
-    pub(super) fn drop_dentry(&mut self, now_ns: i64, parent: InodeId, name: &[u8], reason: Reason) {
-        let Some((ino, _)) = self.remove_dentry(parent, name) else { return };
+    pub(super) fn drop_dentry(
+        &mut self,
+        now_ns: i64,
+        parent: InodeId,
+        name: &[u8],
+        reason: Reason,
+    ) {
+        let Some((ino, _)) = self.remove_dentry(parent, name) else {
+            return;
+        };
         if self.directory(ino).is_ok() {
             self.change_subdirs(parent, -1);
         }
@@ -303,7 +437,14 @@ impl State {
         let is_last = self.inodes.get(&ino).is_some_and(|inode| inode.names == 1);
         if is_last && self.keeps_trash() {
             let path = self.path_of_entry(parent, name);
-            self.orphans.insert(ino, Origin { parent, path, reason });
+            self.orphans.insert(
+                ino,
+                Origin {
+                    parent,
+                    path,
+                    reason,
+                },
+            );
         }
     }
 
@@ -343,10 +484,16 @@ impl State {
         parent: InodeId,
         name: &[u8],
     ) -> Option<InodeId> {
-        self.reservations.remove(&(parent, Name::from_slice(name), session));
-        let names = self.unpublished.get_mut(&ino).map(|unpublished| &mut unpublished.names);
+        self.reservations
+            .remove(&(parent, Name::from_slice(name), session));
+        let names = self
+            .unpublished
+            .get_mut(&ino)
+            .map(|unpublished| &mut unpublished.names);
         let dropped = names.and_then(|names| {
-            let at = names.iter().position(|reserved| reserved.is_at(parent, name))?;
+            let at = names
+                .iter()
+                .position(|reserved| reserved.is_at(parent, name))?;
             Some(names.remove(at))
         });
         self.drop_name(now_ns, ino);
@@ -364,8 +511,14 @@ impl State {
     /// Removes an inode that nobody is writing, if it has no names or was never published. Its content goes into the
     /// trash or becomes garbage, so that open readers can continue.
     pub(super) fn reap(&mut self, now_ns: i64, ino: InodeId) {
-        let Some(inode) = self.inodes.get(&ino) else { return };
-        let is_written = self.pending_by_ino.range((ino, FileId([0; 16]))..).next().is_some_and(|(i, _)| *i == ino);
+        let Some(inode) = self.inodes.get(&ino) else {
+            return;
+        };
+        let is_written = self
+            .pending_by_ino
+            .range((ino, FileId([0; 16]))..)
+            .next()
+            .is_some_and(|(i, _)| *i == ino);
         if is_written || (inode.names > 0 && !self.unpublished.contains_key(&ino)) {
             return;
         }
@@ -378,15 +531,20 @@ impl State {
                 // The session that reserved the name may have cached it, also in a listing. Listings stay cached until
                 // the times of the directory change.
                 self.entry_changed(parent, &name);
-                self.reservations.remove(&(parent, name, unpublished.session));
+                self.reservations
+                    .remove(&(parent, name, unpublished.session));
                 self.entries_changed(now_ns, parent);
             }
         }
         self.inode_changed(ino);
         let origin = self.orphans.remove(&ino);
-        let Some(inode) = self.inodes.remove(&ino) else { return };
+        let Some(inode) = self.inodes.remove(&ino) else {
+            return;
+        };
         match (version, origin) {
-            (Some(version), Some(origin)) => self.retire_version(now_ns, version, ino, &inode, origin),
+            (Some(version), Some(origin)) => {
+                self.retire_version(now_ns, version, ino, &inode, origin)
+            }
             (Some(version), None) => self.free_version(now_ns, version),
             (None, _) => {}
         }
@@ -398,14 +556,19 @@ impl State {
     /// `NotFound` if the directories of all its names are gone; `AlreadyExists` if it is empty and there is no name that
     /// it may take.
     pub(super) fn check_publishable(&self, ino: InodeId, is_empty: bool) -> Result<(), Refusal> {
-        let Some(Unpublished { names, .. }) = self.unpublished.get(&ino) else { return Ok(()) };
+        let Some(Unpublished { names, .. }) = self.unpublished.get(&ino) else {
+            return Ok(());
+        };
         if is_empty && names.iter().all(|reserved| self.is_beaten(reserved)) {
-            let message = format!("inode {ino} is empty, and its name is gone or belongs to another file");
+            let message =
+                format!("inode {ino} is empty, and its name is gone or belongs to another file");
             return Err(Refusal::new(ErrorCode::AlreadyExists, message));
         }
         match names.first() {
             Some(Reserved { parent, name, .. })
-                if names.iter().all(|reserved| self.directory(reserved.parent).is_err()) =>
+                if names
+                    .iter()
+                    .all(|reserved| self.directory(reserved.parent).is_err()) =>
             {
                 Err(Self::refuse_name(ErrorCode::NotFound, *parent, name))
             }
@@ -415,9 +578,14 @@ impl State {
 
     /// Refuses if another session has published a file under a reserved name of `ino`.
     pub(super) fn check_unbeaten(&self, ino: InodeId) -> Result<(), Refusal> {
-        let names = self.unpublished.get(&ino).map_or(&[][..], |unpublished| &unpublished.names);
+        let names = self
+            .unpublished
+            .get(&ino)
+            .map_or(&[][..], |unpublished| &unpublished.names);
         match names.iter().find(|reserved| self.is_beaten(reserved)) {
-            Some(Reserved { parent, name, .. }) => Err(Self::refuse_name(ErrorCode::AlreadyExists, *parent, name)),
+            Some(Reserved { parent, name, .. }) => {
+                Err(Self::refuse_name(ErrorCode::AlreadyExists, *parent, name))
+            }
             None => Ok(()),
         }
     }
@@ -432,13 +600,17 @@ impl State {
     /// Turns the reserved names of an inode into published ones, and replaces what was published there in the meantime.
     /// [`State::check_publishable`] must have succeeded before.
     pub(super) fn publish_names(&mut self, now_ns: i64, ino: InodeId, is_empty: bool) {
-        let Some(mut unpublished) = self.unpublished.remove(&ino) else { return };
+        let Some(mut unpublished) = self.unpublished.remove(&ino) else {
+            return;
+        };
         unpublished.names.sort();
         let mut names = 0;
         for reserved in unpublished.names {
-            let may_take = self.directory(reserved.parent).is_ok() && !(is_empty && self.is_beaten(&reserved));
+            let may_take =
+                self.directory(reserved.parent).is_ok() && !(is_empty && self.is_beaten(&reserved));
             let Reserved { parent, name, .. } = reserved;
-            self.reservations.remove(&(parent, name.clone(), unpublished.session));
+            self.reservations
+                .remove(&(parent, name.clone(), unpublished.session));
             if may_take {
                 self.drop_dentry(now_ns, parent, &name, Reason::Replaced);
                 self.insert_dentry(parent, name, ino);

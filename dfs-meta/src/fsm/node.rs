@@ -31,15 +31,26 @@ impl State {
     pub(super) fn register_node(&mut self, now_ns: i64, asked: &Registration<'_>) -> Outcome {
         let known = self.nodes_by_uuid.get(&asked.uuid).copied();
         self.check_registration(known, asked)?;
-        let rivals: Vec<(NodeId, u64)> = self.rivals(known, asked).map(|node| (node.id, node.chunk_count)).collect();
+        let rivals: Vec<(NodeId, u64)> = self
+            .rivals(known, asked)
+            .map(|node| (node.id, node.chunk_count))
+            .collect();
         for (rival, copies) in rivals {
             self.change_health(now_ns, rival, Health::Dead);
             if known.is_none() {
-                self.event(now_ns, Fact::NodeWiped { node: rival, copies });
+                self.event(
+                    now_ns,
+                    Fact::NodeWiped {
+                        node: rival,
+                        copies,
+                    },
+                );
             }
         }
         let id = known.unwrap_or_else(|| self.add_node(now_ns, asked));
-        let is_new_process = self.node(id).is_some_and(|node| node.incarnation != asked.incarnation);
+        let is_new_process = self
+            .node(id)
+            .is_some_and(|node| node.incarnation != asked.incarnation);
         if let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) {
             asked.name.clone_into(&mut node.name);
             asked.address.clone_into(&mut node.address);
@@ -49,21 +60,37 @@ impl State {
         }
         if is_new_process || known.is_none() {
             let address = asked.address.to_owned();
-            self.event(now_ns, Fact::NodeRegistered { node: id, address, created: known.is_none() });
+            self.event(
+                now_ns,
+                Fact::NodeRegistered {
+                    node: id,
+                    address,
+                    created: known.is_none(),
+                },
+            );
         }
         // The admin state does not change with a restart.
         self.change_health(now_ns, id, Health::Alive);
-        Ok(Reply::Node { node: id, created: known.is_none() })
+        Ok(Reply::Node {
+            node: id,
+            created: known.is_none(),
+        })
     }
 
-    fn check_registration(&self, known: Option<NodeId>, asked: &Registration<'_>) -> Result<(), Refusal> {
+    fn check_registration(
+        &self,
+        known: Option<NodeId>,
+        asked: &Registration<'_>,
+    ) -> Result<(), Refusal> {
         let texts = [asked.name, asked.address, asked.rack];
         if asked.uuid.is_zero()
             || asked.name.is_empty()
             || asked.address.is_empty()
             || texts.iter().any(|text| text.len() > TEXT_MAX)
         {
-            let message = format!("a node needs a uuid, a name and an address, each text at most {TEXT_MAX} bytes");
+            let message = format!(
+                "a node needs a uuid, a name and an address, each text at most {TEXT_MAX} bytes"
+            );
             return Err(Refusal::new(ErrorCode::InvalidArgument, message));
         }
         if let Some(node) = known.and_then(|id| self.nodes.get(&id))
@@ -76,7 +103,10 @@ impl State {
             );
             return Err(Refusal::new(ErrorCode::NotPermitted, message));
         }
-        if let Some(rival) = self.rivals(known, asked).find(|node| !may_replace(asked, node)) {
+        if let Some(rival) = self
+            .rivals(known, asked)
+            .find(|node| !may_replace(asked, node))
+        {
             let advice = if rival.address == asked.address {
                 ""
             } else {
@@ -96,9 +126,15 @@ impl State {
     }
 
     /// Other nodes with the same name or address that have not been removed.
-    fn rivals(&self, known: Option<NodeId>, asked: &Registration<'_>) -> impl Iterator<Item = &Node> {
+    fn rivals(
+        &self,
+        known: Option<NodeId>,
+        asked: &Registration<'_>,
+    ) -> impl Iterator<Item = &Node> {
         self.nodes().filter(move |node| {
-            Some(node.id) != known && node.is_member() && (node.name == asked.name || node.address == asked.address)
+            Some(node.id) != known
+                && node.is_member()
+                && (node.name == asked.name || node.address == asked.address)
         })
     }
 
@@ -127,7 +163,10 @@ impl State {
     pub(super) fn deregister_node(&mut self, now_ns: i64, id: NodeId, incarnation: u64) -> Outcome {
         let node = self.existing_node(id)?;
         if node.incarnation != incarnation {
-            return Err(Refusal::new(ErrorCode::Stale, format!("node {id} was started again meanwhile")));
+            return Err(Refusal::new(
+                ErrorCode::Stale,
+                format!("node {id} was started again meanwhile"),
+            ));
         }
         if node.health == Health::Alive {
             self.change_health(now_ns, id, Health::Suspect);
@@ -135,32 +174,64 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(super) fn set_node_health(&mut self, now_ns: i64, id: NodeId, health: Health, from: Health) -> Outcome {
+    pub(super) fn set_node_health(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        health: Health,
+        from: Health,
+    ) -> Outcome {
         let node = self.existing_node(id)?;
         if !node.is_member() {
-            return Err(Refusal::new(ErrorCode::NotPermitted, format!("node {id} left for good")));
+            return Err(Refusal::new(
+                ErrorCode::NotPermitted,
+                format!("node {id} left for good"),
+            ));
         }
         if node.health != from {
-            return Err(Refusal::new(ErrorCode::Stale, format!("node {id} is {}, not {from}", node.health)));
+            return Err(Refusal::new(
+                ErrorCode::Stale,
+                format!("node {id} is {}, not {from}", node.health),
+            ));
         }
         self.change_health(now_ns, id, health);
         Ok(Reply::Done)
     }
 
     pub(super) fn existing_node(&self, id: NodeId) -> Result<&Node, Refusal> {
-        self.node(id).ok_or_else(|| Refusal::new(ErrorCode::NotFound, format!("node {id} is not registered")))
+        self.node(id).ok_or_else(|| {
+            Refusal::new(ErrorCode::NotFound, format!("node {id} is not registered"))
+        })
     }
 
     fn change_health(&mut self, now_ns: i64, id: NodeId, health: Health) {
-        let Some(from) = self.change_node(now_ns, id, |node| node.health = health) else { return };
+        let Some(from) = self.change_node(now_ns, id, |node| node.health = health) else {
+            return;
+        };
         let Some(node) = self.node(id) else { return };
-        let (to, copies) = (node.state(), node.chunk_count);
+        let to = node.state();
+        let copies = node.chunk_count;
         if from != to {
             let (endangered, missing) = self.danger(id);
-            self.event(now_ns, Fact::NodeState { node: id, from, to, copies, endangered, missing });
+            self.event(
+                now_ns,
+                Fact::NodeState {
+                    node: id,
+                    from,
+                    to,
+                    copies,
+                    endangered,
+                    missing,
+                },
+            );
         }
         // The maintenance is over: the copies on a dead node are replaced.
-        if health == Health::Dead && matches!(self.node(id).map(|node| node.admin), Some(Admin::Maintenance { .. })) {
+        if health == Health::Dead
+            && matches!(
+                self.node(id).map(|node| node.admin),
+                Some(Admin::Maintenance { .. })
+            )
+        {
             self.end_maintenance(now_ns, id, "the node is dead");
         }
     }
@@ -172,8 +243,16 @@ impl State {
             // It has returned, and its copies still count as lost.
             return (0, 0);
         }
-        let Counters { mut endangered, mut missing, .. } = self.counters;
-        for node in self.recounts.keys().filter(|node| self.share(**node) == Share::Lost) {
+        let Counters {
+            mut endangered,
+            mut missing,
+            ..
+        } = self.counters;
+        for node in self
+            .recounts
+            .keys()
+            .filter(|node| self.share(**node) == Share::Lost)
+        {
             let risk = self.risks.get(node).copied().unwrap_or_default();
             missing += risk.lost.chunks;
             // Where only one copy is wanted, no chunk counts as endangered.
@@ -186,11 +265,18 @@ impl State {
 
     /// Changes the health or admin state of a node, and recounts or forgets its copies if necessary. Returns its
     /// previous state.
-    pub(super) fn change_node(&mut self, now_ns: i64, id: NodeId, change: impl FnOnce(&mut Node)) -> Option<NodeState> {
+    pub(super) fn change_node(
+        &mut self,
+        now_ns: i64,
+        id: NodeId,
+        change: impl FnOnce(&mut Node),
+    ) -> Option<NodeState> {
         let node = self.nodes.get_mut(&id).map(Arc::make_mut)?;
-        let (from, before) = (node.state(), node.share());
+        let from = node.state();
+        let before = node.share();
         change(node);
-        let (to, after) = (node.state(), node.share());
+        let to = node.state();
+        let after = node.share();
         if from != to {
             node.since_ns = now_ns;
         }
@@ -203,7 +289,9 @@ impl State {
 
     /// Counts a copy that was added to a node's records (`more`) or removed from them.
     pub(super) fn count_on_node(&mut self, id: NodeId, length: u32, more: bool) {
-        let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else { return };
+        let Some(node) = self.nodes.get_mut(&id).map(Arc::make_mut) else {
+            return;
+        };
         if more {
             node.chunk_count += 1;
             node.chunk_bytes += u64::from(length);

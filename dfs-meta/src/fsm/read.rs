@@ -3,7 +3,8 @@
 use std::ops::Bound;
 
 use dfs_common::{
-    Attr, ChunkId, ChunkRef, ClusterId, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas,
+    Attr, ChunkId, ChunkRef, ClusterId, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId,
+    layout::Replicas,
 };
 
 use super::{
@@ -88,14 +89,21 @@ impl State {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, `InvalidArgument`.
-    pub fn lookup(&self, session: Option<SessionId>, parent: InodeId, name: &[u8]) -> Result<Attr, ErrorCode> {
+    pub fn lookup(
+        &self,
+        session: Option<SessionId>,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<Attr, ErrorCode> {
         let directory = self.directory(parent)?;
         let ino = match (name, &directory.body) {
             (b".", _) => parent,
             (b"..", Body::Directory { parent, .. }) => *parent,
             _ => {
                 dfs_common::name::check(name)?;
-                self.resolve(session, parent, name).ok_or(ErrorCode::NotFound)?.ino()
+                self.resolve(session, parent, name)
+                    .ok_or(ErrorCode::NotFound)?
+                    .ino()
             }
         };
         self.attr(ino).ok_or(ErrorCode::NotFound)
@@ -124,7 +132,9 @@ impl State {
     ) -> Result<DirPage, ErrorCode> {
         let parent = match self.directory(ino)?.body {
             Body::Directory { parent, .. } => parent,
-            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => return Err(ErrorCode::NotDirectory),
+            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => {
+                return Err(ErrorCode::NotDirectory);
+            }
         };
         let limit = limit.clamp(1, READDIR_MAX);
         let mut published = self.names_after(ino, after).peekable();
@@ -148,10 +158,17 @@ impl State {
                 Some(_) | None => drop(own.next()),
             }
             if let Some(attr) = self.attr(child) {
-                entries.push(DirEntry { name: name.to_vec(), attr });
+                entries.push(DirEntry {
+                    name: name.to_vec(),
+                    attr,
+                });
             }
         };
-        Ok(DirPage { entries, end, parent })
+        Ok(DirPage {
+            entries,
+            end,
+            parent,
+        })
     }
 
     pub(super) fn names_after<'a>(
@@ -193,7 +210,9 @@ impl State {
     pub fn readlink(&self, ino: InodeId) -> Result<Vec<u8>, ErrorCode> {
         match &self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?.body {
             Body::Symlink { target } => Ok(target.to_vec()),
-            Body::File { .. } | Body::Directory { .. } | Body::Special { .. } => Err(ErrorCode::InvalidArgument),
+            Body::File { .. } | Body::Directory { .. } | Body::Special { .. } => {
+                Err(ErrorCode::InvalidArgument)
+            }
         }
     }
 
@@ -203,7 +222,12 @@ impl State {
     /// `NotFound`, `NoAttribute`.
     pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        inode.xattrs.as_ref().and_then(|xattrs| xattrs.get(name)).cloned().ok_or(ErrorCode::NoAttribute)
+        inode
+            .xattrs
+            .as_ref()
+            .and_then(|xattrs| xattrs.get(name))
+            .cloned()
+            .ok_or(ErrorCode::NoAttribute)
     }
 
     /// Names of the extended attributes, sorted by their bytes.
@@ -212,7 +236,11 @@ impl State {
     /// `NotFound`.
     pub fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
-        Ok(inode.xattrs.as_ref().map(|xattrs| xattrs.keys().cloned().collect()).unwrap_or_default())
+        Ok(inode
+            .xattrs
+            .as_ref()
+            .map(|xattrs| xattrs.keys().cloned().collect())
+            .unwrap_or_default())
     }
 }
 
@@ -236,9 +264,21 @@ impl State {
     /// `Stale` if the version does not exist (any more).
     pub fn layout_of(&self, file_id: FileId) -> Result<FileLayout, ErrorCode> {
         let version = self.versions.get(&file_id).ok_or(ErrorCode::Stale)?;
-        let chunks = version.chunks.iter().map(|id| self.chunk_ref(*id).unwrap_or(ChunkRef::HOLE)).collect();
-        let layout = Layout::Replicated { file_id, size: version.size, chunk_size: version.chunk_size, chunks };
-        Ok(FileLayout { attr: self.attr(version.ino), layout })
+        let chunks = version
+            .chunks
+            .iter()
+            .map(|id| self.chunk_ref(*id).unwrap_or(ChunkRef::HOLE))
+            .collect();
+        let layout = Layout::Replicated {
+            file_id,
+            size: version.size,
+            chunk_size: version.chunk_size,
+            chunks,
+        };
+        Ok(FileLayout {
+            attr: self.attr(version.ino),
+            layout,
+        })
     }
 
     /// Size of a version in bytes.
@@ -250,13 +290,18 @@ impl State {
     /// How many chunks a version lists.
     #[must_use]
     pub fn chunks_of(&self, file_id: FileId) -> u64 {
-        self.versions.get(&file_id).map_or(0, |version| version.chunks.len() as u64)
+        self.versions
+            .get(&file_id)
+            .map_or(0, |version| version.chunks.len() as u64)
     }
 
     /// Pending versions of a session.
     pub fn pending_of(&self, session: SessionId) -> impl Iterator<Item = FileId> + '_ {
         let from = (session, FileId([0; 16]));
-        let of_it = self.pending_by_session.range(from..).take_while(move |(owner, _)| *owner == session);
+        let of_it = self
+            .pending_by_session
+            .range(from..)
+            .take_while(move |(owner, _)| *owner == session);
         of_it.map(|(_, file)| *file)
     }
 
@@ -275,8 +320,14 @@ impl State {
     /// Chunks that only this pending version holds, with their nodes. They are left behind when it ends.
     #[must_use]
     pub fn held_by(&self, file_id: FileId) -> Vec<(NodeId, ChunkId, FileId)> {
-        let held = self.pending.get(&file_id).map(|pending| pending.held.iter());
-        let only = held.into_iter().flatten().filter_map(|id| Some((*id, self.chunks.get(id)?)));
+        let held = self
+            .pending
+            .get(&file_id)
+            .map(|pending| pending.held.iter());
+        let only = held
+            .into_iter()
+            .flatten()
+            .filter_map(|id| Some((*id, self.chunks.get(id)?)));
         only.filter(|(_, chunk)| chunk.refs() == 1)
             .flat_map(|(id, chunk)| chunk.replicas.iter().map(move |node| (*node, id, file_id)))
             .collect()
@@ -286,7 +337,10 @@ impl State {
     #[must_use]
     pub fn held_by_session(&self, session: SessionId) -> Vec<(NodeId, ChunkId, FileId)> {
         let files = self.pending_by_session.range((session, FileId([0; 16]))..);
-        files.take_while(|(of, _)| *of == session).flat_map(|(_, file)| self.held_by(*file)).collect()
+        files
+            .take_while(|(of, _)| *of == session)
+            .flat_map(|(_, file)| self.held_by(*file))
+            .collect()
     }
 
     /// Pending versions of a file.
@@ -314,7 +368,9 @@ impl State {
     /// All referenced chunks after `after`, sorted.
     pub fn chunks(&self, after: Option<ChunkId>) -> impl Iterator<Item = (ChunkId, &Chunk)> + '_ {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.chunks.range::<_, ChunkId>((start, Bound::Unbounded)).map(|(id, chunk)| (*id, chunk))
+        self.chunks
+            .range::<_, ChunkId>((start, Bound::Unbounded))
+            .map(|(id, chunk)| (*id, chunk))
     }
 
     /// A referenced chunk as readers see it: with all nodes that hold it, sorted by number, whatever their state.
@@ -322,15 +378,25 @@ impl State {
     pub fn chunk_ref(&self, id: ChunkId) -> Option<ChunkRef> {
         let chunk = self.chunks.get(&id)?;
         let replicas: Replicas = chunk.replicas.iter().copied().collect();
-        Some(ChunkRef { id, length: chunk.length, sha256: chunk.sha256, replicas })
+        Some(ChunkRef {
+            id,
+            length: chunk.length,
+            sha256: chunk.sha256,
+            replicas,
+        })
     }
 
     /// Chunks of files, trash and garbage with fewer copies than wanted, not counting those on draining nodes. Returned
     /// as (live copies, chunk) and sorted, so chunks without a live copy come first. Pass the last pair as `after` to
     /// continue, or `Some((0, ChunkId([0xff; 32])))` to skip chunks without a live copy.
-    pub fn under_replicated(&self, after: Option<(u32, ChunkId)>) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
+    pub fn under_replicated(
+        &self,
+        after: Option<(u32, ChunkId)>,
+    ) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.under_replicated.range::<_, (u32, ChunkId)>((start, Bound::Unbounded)).copied()
+        self.under_replicated
+            .range::<_, (u32, ChunkId)>((start, Bound::Unbounded))
+            .copied()
     }
 
     /// Number of chunks that [`State::under_replicated`] returns.
@@ -343,7 +409,9 @@ impl State {
     /// starting after `after`.
     pub fn over_replicated(&self, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.over_replicated.range::<_, ChunkId>((start, Bound::Unbounded)).copied()
+        self.over_replicated
+            .range::<_, ChunkId>((start, Bound::Unbounded))
+            .copied()
     }
 
     /// Bytes of live copies beyond the wanted number, estimated from `sample` chunks. Ids are hashes, so the first ones
@@ -354,8 +422,14 @@ impl State {
             let copies = chunk.counted().saturating_sub(self.settings.replication);
             u64::from(copies) * u64::from(chunk.length)
         };
-        let found = self.over_replicated(None).take(sample).filter_map(|id| self.chunk(id)).map(surplus);
-        let (count, bytes) = found.fold((0, 0_u64), |(count, sum), bytes| (count + 1, sum.saturating_add(bytes)));
+        let found = self
+            .over_replicated(None)
+            .take(sample)
+            .filter_map(|id| self.chunk(id))
+            .map(surplus);
+        let (count, bytes) = found.fold((0, 0_u64), |(count, sum), bytes| {
+            (count + 1, sum.saturating_add(bytes))
+        });
         (bytes / u64::max(count, 1)).saturating_mul(self.over_replicated.len() as u64)
     }
 

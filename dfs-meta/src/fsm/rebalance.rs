@@ -37,17 +37,26 @@ impl State {
         match (change, self.rebalance.running) {
             (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => {}
             (RebalanceChange::Start, false) => {
-                self.rebalance = Rebalance { running: true, started_ns: now_ns, ..Rebalance::default() };
+                self.rebalance = Rebalance {
+                    running: true,
+                    started_ns: now_ns,
+                    ..Rebalance::default()
+                };
                 self.event(now_ns, Fact::RebalanceStarted {});
             }
             (RebalanceChange::End { why }, true) => {
-                (self.rebalance.running, self.rebalance.ended_ns) = (false, now_ns);
+                self.rebalance.running = false;
+                self.rebalance.ended_ns = now_ns;
                 let Rebalance { chunks, bytes, .. } = self.rebalance;
                 self.event(
                     now_ns,
                     match why.as_str() {
                         "" => Fact::RebalanceDone { chunks, bytes },
-                        why => Fact::RebalanceStopped { chunks, bytes, reason: why.to_owned() },
+                        why => Fact::RebalanceStopped {
+                            chunks,
+                            bytes,
+                            reason: why.to_owned(),
+                        },
                     },
                 );
             }

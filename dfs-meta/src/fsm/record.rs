@@ -213,8 +213,13 @@ impl Chunk {
 
     /// Adds (`more`) or removes a copy that counts like this.
     pub(super) fn count_copy(&mut self, share: Share, more: bool) {
-        let change =
-            |figure: &mut u16| *figure = if more { figure.saturating_add(1) } else { figure.saturating_sub(1) };
+        let change = |figure: &mut u16| {
+            *figure = if more {
+                figure.saturating_add(1)
+            } else {
+                figure.saturating_sub(1)
+            }
+        };
         match share {
             Share::Lost => {}
             Share::Counted => change(&mut self.live),
@@ -228,7 +233,10 @@ impl Chunk {
     /// Number of all references.
     #[must_use]
     pub fn refs(&self) -> u64 {
-        u64::from(self.published) + u64::from(self.trashed) + u64::from(self.garbage) + u64::from(self.held)
+        u64::from(self.published)
+            + u64::from(self.trashed)
+            + u64::from(self.garbage)
+            + u64::from(self.held)
     }
 
     /// Whether a published version lists it, even if that version is in the trash or garbage now. If so, a writer was
@@ -346,7 +354,9 @@ impl Node {
         match (self.admin, self.health) {
             (Admin::Decommissioned, _) | (_, Health::Dead) => Share::Lost,
             (Admin::Draining | Admin::Drained, Health::Alive | Health::Suspect) => Share::Leaving,
-            (Admin::InService | Admin::Maintenance { .. }, Health::Alive | Health::Suspect) => Share::Counted,
+            (Admin::InService | Admin::Maintenance { .. }, Health::Alive | Health::Suspect) => {
+                Share::Counted
+            }
         }
     }
 

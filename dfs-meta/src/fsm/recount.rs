@@ -62,7 +62,12 @@ impl<T: Copy + PartialEq> Recount<T> {
     pub(super) fn due(&self, after: T) -> Option<Due<T>> {
         let at = self.0.iter().position(|(_, counts)| *counts != after)?;
         let (start, before) = self.0[at];
-        Some(Due { at, start, end: self.0.get(at + 1).map(|(start, _)| *start), before })
+        Some(Due {
+            at,
+            start,
+            end: self.0.get(at + 1).map(|(start, _)| *start),
+            before,
+        })
     }
 
     /// A range counts like `after` now, up to the prefix `until` (exclusive).
@@ -78,7 +83,10 @@ impl<T: Copy + PartialEq> Recount<T> {
 impl State {
     /// How the copy of a chunk on a node counts.
     pub(super) fn share_of(&self, node: NodeId, id: ChunkId) -> Share {
-        self.recounts.get(&node).and_then(|recount| recount.of(id)).unwrap_or_else(|| self.share(node))
+        self.recounts
+            .get(&node)
+            .and_then(|recount| recount.of(id))
+            .unwrap_or_else(|| self.share(node))
     }
 
     /// Whether some copies do not count yet as the state of their node demands, or some chunks not yet by the number of
@@ -104,20 +112,39 @@ impl State {
         if !self.is_recounting() {
             return Reply::Done;
         }
-        match self.recounts.keys().copied().min_by_key(|node| (self.share(*node), *node)) {
+        match self
+            .recounts
+            .keys()
+            .copied()
+            .min_by_key(|node| (self.share(*node), *node))
+        {
             Some(node) => self.recount_on(node),
             None => self.recount_wanted(),
         }
         if !self.is_recounting() {
-            let Counters { endangered, missing, .. } = self.counters;
-            self.event(now_ns, Fact::CopiesCounted { endangered, missing });
+            let Counters {
+                endangered,
+                missing,
+                ..
+            } = self.counters;
+            self.event(
+                now_ns,
+                Fact::CopiesCounted {
+                    endangered,
+                    missing,
+                },
+            );
         }
         Reply::Done
     }
 
     fn recount_on(&mut self, node: NodeId) {
         let is_member = self.node(node).is_some_and(|node| node.is_member());
-        let is_done = if is_member { self.recount_some(node) } else { self.forget_some(node) };
+        let is_done = if is_member {
+            self.recount_some(node)
+        } else {
+            self.forget_some(node)
+        };
         if is_done {
             self.recounts.remove(&node);
         }
@@ -127,7 +154,11 @@ impl State {
     fn recount_some(&mut self, node: NodeId) -> bool {
         let after = self.share(node);
         let mut left = COPIES_MAX;
-        while let Some(due) = self.recounts.get(&node).and_then(|recount| recount.due(after)) {
+        while let Some(due) = self
+            .recounts
+            .get(&node)
+            .and_then(|recount| recount.due(after))
+        {
             if left == 0 {
                 return false;
             }
@@ -136,7 +167,8 @@ impl State {
                 recount.advance(&due, until, after);
             }
             left = left.saturating_sub(ids.len());
-            ids.into_iter().for_each(|id| self.recount_copy(id, node, due.before));
+            ids.into_iter()
+                .for_each(|id| self.recount_copy(id, node, due.before));
         }
         true
     }
@@ -145,7 +177,11 @@ impl State {
     /// prefix stay together.
     fn copies_in(&self, node: NodeId, range: &Due, limit: usize) -> (Vec<ChunkId>, Option<u32>) {
         let mut ids = Vec::new();
-        let held = self.chunks_by_node.get(&node).into_iter().flat_map(|held| held.range(range.start..));
+        let held = self
+            .chunks_by_node
+            .get(&node)
+            .into_iter()
+            .flat_map(|held| held.range(range.start..));
         for prefix in held.take_while(|prefix| range.end.is_none_or(|end| **prefix < end)) {
             if ids.len() >= limit {
                 return (ids, Some(*prefix));
@@ -160,7 +196,8 @@ impl State {
         let held: Vec<ChunkId> = self.chunks_on(node, None).take(COPIES_MAX).collect();
         let doomed = self.doomed(node).map(|(chunk, _)| chunk);
         let doomed: Vec<ChunkId> = doomed.take(COPIES_MAX - held.len()).collect();
-        held.into_iter().for_each(|id| self.remove_replica(id, node));
+        held.into_iter()
+            .for_each(|id| self.remove_replica(id, node));
         for id in doomed {
             self.remove_doomed(node, id);
         }

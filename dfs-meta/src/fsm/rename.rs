@@ -38,8 +38,9 @@ impl State {
         }
         self.check_new(from.parent, from.name)?;
         self.check_new(to.parent, to.name)?;
-        let source =
-            self.resolve(Some(session), from.parent, from.name).ok_or_else(|| from.refuse(ErrorCode::NotFound))?;
+        let source = self
+            .resolve(Some(session), from.parent, from.name)
+            .ok_or_else(|| from.refuse(ErrorCode::NotFound))?;
         if no_replace && self.is_taken(to.parent, to.name) {
             return Err(to.refuse(ErrorCode::AlreadyExists));
         }
@@ -54,7 +55,9 @@ impl State {
         }
         self.check_replace(source, to, target)?;
         let replaced = match target {
-            Some(Entry::Reserved(ino)) => self.drop_reservation(now_ns, session, ino, to.parent, to.name),
+            Some(Entry::Reserved(ino)) => {
+                self.drop_reservation(now_ns, session, ino, to.parent, to.name)
+            }
             Some(Entry::Published(ino)) => Some(ino),
             None => None,
         };
@@ -93,7 +96,12 @@ impl State {
     }
 
     /// Checks that the source may replace the target: both the entry that this session sees and the published one.
-    fn check_replace(&self, source: Entry, to: DentryKey<'_>, target: Option<Entry>) -> Result<(), Refusal> {
+    fn check_replace(
+        &self,
+        source: Entry,
+        to: DentryKey<'_>,
+        target: Option<Entry>,
+    ) -> Result<(), Refusal> {
         let source_is_directory = self.directory(source.ino()).is_ok();
         let published = self.published(to.parent, to.name).map(Entry::Published);
         for target in target.into_iter().chain(published) {
@@ -120,11 +128,23 @@ impl State {
         replaces: Option<InodeId>,
     ) -> Option<InodeId> {
         let name = Name::from_slice(to.name);
-        self.reservations.remove(&(from.parent, Name::from_slice(from.name), session));
-        self.reservations.insert((to.parent, name.clone(), session), ino);
+        self.reservations
+            .remove(&(from.parent, Name::from_slice(from.name), session));
+        self.reservations
+            .insert((to.parent, name.clone(), session), ino);
         let names = &mut self.unpublished.get_mut(&ino)?.names;
-        let reserved = names.iter_mut().find(|reserved| reserved.is_at(from.parent, from.name))?;
-        std::mem::replace(reserved, Reserved { parent: to.parent, name, replaces }).replaces
+        let reserved = names
+            .iter_mut()
+            .find(|reserved| reserved.is_at(from.parent, from.name))?;
+        std::mem::replace(
+            reserved,
+            Reserved {
+                parent: to.parent,
+                name,
+                replaces,
+            },
+        )
+        .replaces
     }
 
     fn move_dentry(&mut self, ino: InodeId, from: DentryKey<'_>, to: DentryKey<'_>) {
@@ -135,7 +155,11 @@ impl State {
 
     /// If the inode is a directory, updates its parent and the counts of sub-directories.
     fn reparent(&mut self, ino: InodeId, from: InodeId, to: InodeId) {
-        if let Some(Inode { body: Body::Directory { parent, .. }, .. }) = self.inode_mut(ino) {
+        if let Some(Inode {
+            body: Body::Directory { parent, .. },
+            ..
+        }) = self.inode_mut(ino)
+        {
             *parent = to;
             self.change_subdirs(from, -1);
             self.change_subdirs(to, 1);
@@ -152,8 +176,14 @@ impl State {
 
     /// Swaps two published entries. Unpublished ones are refused, because the swap could not become visible to everyone
     /// at once.
-    fn exchange(&mut self, now_ns: i64, a: (DentryKey<'_>, Entry), b: (DentryKey<'_>, Entry)) -> Outcome {
-        let ((from, source), (to, target)) = (a, b);
+    fn exchange(
+        &mut self,
+        now_ns: i64,
+        a: (DentryKey<'_>, Entry),
+        b: (DentryKey<'_>, Entry),
+    ) -> Outcome {
+        let (from, source) = a;
+        let (to, target) = b;
         let (Entry::Published(source), Entry::Published(target)) = (source, target) else {
             return Err(from.refuse(ErrorCode::NotSupported));
         };
@@ -170,6 +200,10 @@ impl State {
             self.touch(target, |inode| inode.ctime_ns = now_ns);
             self.moved(now_ns, source, from, to);
         }
-        Ok(Reply::Mutated { attr: self.attr(source), file_id: None, existed: false })
+        Ok(Reply::Mutated {
+            attr: self.attr(source),
+            file_id: None,
+            existed: false,
+        })
     }
 }

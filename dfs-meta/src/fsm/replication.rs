@@ -33,23 +33,38 @@ pub(super) struct EarlierQuorum {
 
 impl State {
     /// Changes the number of copies and the write quorum. Recounts the chunks, or the first of them if there are many.
-    pub(super) fn set_replication(&mut self, now_ns: i64, replication: u32, write_quorum: u32) -> Outcome {
+    pub(super) fn set_replication(
+        &mut self,
+        now_ns: i64,
+        replication: u32,
+        write_quorum: u32,
+    ) -> Outcome {
         let before = self.settings;
         self.settings = before.with_copies(replication, write_quorum)?;
-        let changes =
-            [("replication", before.replication, replication), ("write-quorum", before.write_quorum, write_quorum)];
+        let changes = [
+            ("replication", before.replication, replication),
+            ("write-quorum", before.write_quorum, write_quorum),
+        ];
         for (name, from, to) in changes.into_iter().filter(|(_, from, to)| from != to) {
-            let (name, from, to) = (name.to_owned(), from.to_string(), to.to_string());
+            let name = name.to_owned();
+            let from = from.to_string();
+            let to = to.to_string();
             self.event(now_ns, Fact::SettingChanged { name, from, to });
         }
         if write_quorum > before.write_quorum {
-            let earlier = self.earlier_quorum.map_or(u32::MAX, |earlier| earlier.write_quorum);
+            let earlier = self
+                .earlier_quorum
+                .map_or(u32::MAX, |earlier| earlier.write_quorum);
             let until_ns = now_ns.saturating_add(PLACED_NS);
-            self.earlier_quorum = Some(EarlierQuorum { write_quorum: earlier.min(before.write_quorum), until_ns });
+            self.earlier_quorum = Some(EarlierQuorum {
+                write_quorum: earlier.min(before.write_quorum),
+                until_ns,
+            });
         }
         if replication != before.replication {
             // If an earlier change is not complete, this one takes over what it has left.
-            self.rewanted.get_or_insert_with(|| Recount::all(before.replication));
+            self.rewanted
+                .get_or_insert_with(|| Recount::all(before.replication));
             self.recount_wanted();
         }
         Ok(Reply::Done)
@@ -57,28 +72,44 @@ impl State {
 
     /// The number of copies by which a chunk counts.
     pub(super) fn wanted(&self, id: ChunkId) -> u32 {
-        self.rewanted.as_ref().and_then(|recount| recount.of(id)).unwrap_or(self.settings.replication)
+        self.rewanted
+            .as_ref()
+            .and_then(|recount| recount.of(id))
+            .unwrap_or(self.settings.replication)
     }
 
     /// Copies that a new chunk of this version needs to be published.
     pub(super) fn quorum_of(&self, pending: &Pending) -> u32 {
-        let earlier = self.earlier_quorum.filter(|earlier| pending.opened_ns < earlier.until_ns);
-        earlier.map_or(u32::MAX, |earlier| earlier.write_quorum).min(self.settings.write_quorum)
+        let earlier = self
+            .earlier_quorum
+            .filter(|earlier| pending.opened_ns < earlier.until_ns);
+        earlier
+            .map_or(u32::MAX, |earlier| earlier.write_quorum)
+            .min(self.settings.write_quorum)
     }
 
     /// Recounts some of the chunks that count by an earlier number of copies.
     pub(super) fn recount_wanted(&mut self) {
-        let (wanted, mut left) = (self.settings.replication, COPIES_MAX);
-        while let Some(due) = self.rewanted.as_ref().and_then(|recount| recount.due(wanted)) {
+        let wanted = self.settings.replication;
+        let mut left = COPIES_MAX;
+        while let Some(due) = self
+            .rewanted
+            .as_ref()
+            .and_then(|recount| recount.due(wanted))
+        {
             if left == 0 {
                 return;
             }
             let (chunks, until) = self.chunks_in(&due, left);
-            chunks.iter().for_each(|(id, chunk)| self.tally(*id, chunk, false));
+            chunks
+                .iter()
+                .for_each(|(id, chunk)| self.tally(*id, chunk, false));
             if let Some(recount) = &mut self.rewanted {
                 recount.advance(&due, until, wanted);
             }
-            chunks.iter().for_each(|(id, chunk)| self.tally(*id, chunk, true));
+            chunks
+                .iter()
+                .for_each(|(id, chunk)| self.tally(*id, chunk, true));
             left = left.saturating_sub(chunks.len());
         }
         self.rewanted = None;
@@ -92,7 +123,8 @@ impl State {
             if range.end.is_some_and(|end| next >= end) {
                 break;
             }
-            if chunks.len() >= limit && chunks.last().is_some_and(|(last, _)| prefix(*last) != next) {
+            if chunks.len() >= limit && chunks.last().is_some_and(|(last, _)| prefix(*last) != next)
+            {
                 return (chunks, Some(next));
             }
             chunks.push((*id, chunk.clone()));

@@ -48,12 +48,20 @@ impl State {
         // What the sessions were writing becomes unknown chunks. These are kept, because they may have been published
         // since.
         let sessions: Vec<SessionId> = self.sessions.keys().copied().collect();
-        sessions.into_iter().for_each(|session| self.end_session(restored.done_ns, session));
+        sessions
+            .into_iter()
+            .for_each(|session| self.end_session(restored.done_ns, session));
         self.next_ino += leap * NUMBERS_SKIPPED;
         self.next_session += leap * NUMBERS_SKIPPED;
         self.next_node = self.next_node.saturating_add(NODES_SKIPPED);
         if !restored.rescued {
-            self.event(restored.done_ns, Fact::BackupRestored { index, taken_ns: restored.as_of_ns });
+            self.event(
+                restored.done_ns,
+                Fact::BackupRestored {
+                    index,
+                    taken_ns: restored.as_of_ns,
+                },
+            );
         }
         self.restored = Some(restored);
     }
@@ -61,9 +69,10 @@ impl State {
     pub(super) fn finish_restore(&mut self) -> Outcome {
         match self.restored.take() {
             Some(_) => Ok(Reply::Done),
-            None => {
-                Err(Refusal::new(ErrorCode::NotFound, "this cluster was not restored, or that was finished already"))
-            }
+            None => Err(Refusal::new(
+                ErrorCode::NotFound,
+                "this cluster was not restored, or that was finished already",
+            )),
         }
     }
 }
@@ -75,19 +84,43 @@ mod tests {
     use super::*;
     use crate::fsm::{Batch, Command, Settings, check};
 
-    const RESTORED: Restored = Restored { as_of_ns: 5, done_ns: 9, rescued: false };
+    const RESTORED: Restored = Restored {
+        as_of_ns: 5,
+        done_ns: 9,
+        rescued: false,
+    };
 
     fn apply(state: &mut State, command: Command) -> Outcome {
-        state.apply(&Batch { now_ns: 7, entropy: 0, commands: vec![command] }).remove(0)
+        state
+            .apply(&Batch {
+                now_ns: 7,
+                entropy: 0,
+                commands: vec![command],
+            })
+            .remove(0)
     }
 
     fn grown() -> State {
         let mut state = State::default();
         let settings = Settings::default();
-        apply(&mut state, Command::InitCluster { cluster_id: ClusterId([1; 16]), settings }).unwrap();
+        apply(
+            &mut state,
+            Command::InitCluster {
+                cluster_id: ClusterId([1; 16]),
+                settings,
+            },
+        )
+        .unwrap();
         for n in 1..4u8 {
             let client_id = Uuid::from_slice(&[n; 16]).unwrap();
-            apply(&mut state, Command::OpenSession { client_id, description: "c".into() }).unwrap();
+            apply(
+                &mut state,
+                Command::OpenSession {
+                    client_id,
+                    description: "c".into(),
+                },
+            )
+            .unwrap();
         }
         let register = Command::RegisterNode {
             uuid: Uuid::from_slice(&[9; 16]).unwrap(),
@@ -110,11 +143,19 @@ mod tests {
         second.go_on_from(77, RESTORED, 2);
         assert!(second.next_ino > state.next_ino && second.next_session > state.next_session);
         assert_eq!(state.sessions().count(), 0);
-        assert!(state.next_ino > before.0 && state.next_session > before.1 && state.next_node > before.2);
+        assert!(
+            state.next_ino > before.0
+                && state.next_session > before.1
+                && state.next_node > before.2
+        );
         check::check(&state).unwrap();
         let mut bytes = Vec::new();
         state.write_snapshot(&mut bytes).unwrap();
-        assert_eq!(State::read_snapshot(&mut &bytes[..]).unwrap(), state, "it is in snapshots");
+        assert_eq!(
+            State::read_snapshot(&mut &bytes[..]).unwrap(),
+            state,
+            "it is in snapshots"
+        );
     }
 
     #[test]
@@ -122,12 +163,18 @@ mod tests {
         let mut state = grown();
         state.go_on_from(77, RESTORED, 1);
         let node = state.nodes().next().unwrap().id;
-        let doom = || Command::DoomUnknown { node, chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))] };
+        let doom = || Command::DoomUnknown {
+            node,
+            chunks: vec![(ChunkId([3; 32]), FileId([3; 16]))],
+        };
         let refusal = apply(&mut state, doom()).unwrap_err();
         assert_eq!(refusal.code, ErrorCode::NotPermitted);
         assert!(!state.is_doomed(node, ChunkId([3; 32])));
         apply(&mut state, Command::FinishRestore).unwrap();
-        assert_eq!(apply(&mut state, Command::FinishRestore).unwrap_err().code, ErrorCode::NotFound);
+        assert_eq!(
+            apply(&mut state, Command::FinishRestore).unwrap_err().code,
+            ErrorCode::NotFound
+        );
         apply(&mut state, doom()).unwrap();
         assert!(state.is_doomed(node, ChunkId([3; 32])));
     }

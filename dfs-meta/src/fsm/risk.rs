@@ -27,9 +27,15 @@ pub struct Figure {
 impl Figure {
     pub(super) fn count(&mut self, length: u64, enter: bool) {
         if enter {
-            (self.chunks, self.bytes) = (self.chunks.saturating_add(1), self.bytes.saturating_add(length));
+            (self.chunks, self.bytes) = (
+                self.chunks.saturating_add(1),
+                self.bytes.saturating_add(length),
+            );
         } else {
-            (self.chunks, self.bytes) = (self.chunks.saturating_sub(1), self.bytes.saturating_sub(length));
+            (self.chunks, self.bytes) = (
+                self.chunks.saturating_sub(1),
+                self.bytes.saturating_sub(length),
+            );
         }
     }
 }
@@ -82,7 +88,12 @@ impl State {
     /// The stake of a chunk; `None` if no single failure would lose or endanger it, no draining node waits for it, and
     /// it has enough live copies.
     /// `moved` is a node whose share has changed, with the share that the chunk's record is still based on.
-    pub(super) fn stake(&self, id: ChunkId, chunk: &Chunk, moved: Option<(NodeId, Share)>) -> Option<Stake> {
+    pub(super) fn stake(
+        &self,
+        id: ChunkId,
+        chunk: &Chunk,
+        moved: Option<(NodeId, Share)>,
+    ) -> Option<Stake> {
         let wanted = self.wanted(id);
         let is_tied = chunk.live() <= 2 && chunk.refs() > 0;
         let is_at_stake = chunk.is_published() && (1..=2).contains(&chunk.live());
@@ -96,24 +107,43 @@ impl State {
             Some(_) | None => self.share_of(*node, id),
         };
         let those = |wanted: bool, of: &dyn Fn(Share) -> bool| -> Replicas {
-            chunk.replicas.iter().copied().filter(|node| wanted && of(share(node))).collect()
+            chunk
+                .replicas
+                .iter()
+                .copied()
+                .filter(|node| wanted && of(share(node)))
+                .collect()
         };
         let holders = those(is_at_stake, &|share| share != Share::Lost);
         let leavers = those(is_awaited, &|share| share == Share::Leaving);
-        let last = those(is_tied, &|share| chunk.live() == u32::from(share != Share::Lost));
+        let last = those(is_tied, &|share| {
+            chunk.live() == u32::from(share != Share::Lost)
+        });
         let second = those(is_tied, &|share| {
-            let (live, counted) = (u32::from(share != Share::Lost), u32::from(share == Share::Counted));
+            let live = u32::from(share != Share::Lost);
+            let counted = u32::from(share == Share::Counted);
             chunk.live() == live + 1 && chunk.counted() < wanted + counted
         });
         let lacking = those(is_lacking, &|share| share == Share::Lost);
-        Some(Stake { holders, leavers, last, second, lacking, length: u64::from(chunk.length) })
+        Some(Stake {
+            holders,
+            leavers,
+            last,
+            second,
+            lacking,
+            length: u64::from(chunk.length),
+        })
     }
 
     /// Adds a stake to the figures of its nodes, or removes it.
     pub(super) fn count_stake(&mut self, stake: &Stake, enter: bool) {
         for node in &stake.holders {
             let mut risk = self.risks.get(node).copied().unwrap_or_default();
-            let figure = if stake.holders.len() == 1 { &mut risk.lost } else { &mut risk.endangered };
+            let figure = if stake.holders.len() == 1 {
+                &mut risk.lost
+            } else {
+                &mut risk.endangered
+            };
             figure.count(stake.length, enter);
             if risk == Risk::default() {
                 self.risks.remove(node);
@@ -132,7 +162,9 @@ impl State {
         }
         self.count_ties(&stake.last, |ties| ties.last.count(stake.length, enter));
         self.count_ties(&stake.second, |ties| ties.second.count(stake.length, enter));
-        self.count_ties(&stake.lacking, |ties| ties.lacking.count(stake.length, enter));
+        self.count_ties(&stake.lacking, |ties| {
+            ties.lacking.count(stake.length, enter)
+        });
     }
 
     fn count_ties(&mut self, nodes: &Replicas, count: impl Fn(&mut Ties)) {
@@ -156,34 +188,55 @@ impl State {
     /// Nodes whose loss would cost nothing are left out.
     #[must_use]
     pub fn kept_risks(&self) -> BTreeMap<NodeId, Risk> {
-        self.risks.iter().map(|(node, risk)| (*node, *risk)).collect()
+        self.risks
+            .iter()
+            .map(|(node, risk)| (*node, *risk))
+            .collect()
     }
 
     /// Whether [`State::risks`] may differ from [`State::kept_risks`].
     #[must_use]
     pub fn has_silent_nodes(&self) -> bool {
-        self.nodes().any(|node| node.health == Health::Suspect && node.share() != Share::Lost)
+        self.nodes()
+            .any(|node| node.health == Health::Suspect && node.share() != Share::Lost)
     }
 
     /// Like [`State::kept_risks`], but if currently silent nodes do not return. Visits every chunk on them.
     #[must_use]
     pub fn risks(&self) -> Risks {
-        let (mut risks, mut unreadable) = (self.kept_risks(), 0);
-        let is_silent = |node: &NodeId| self.node(*node).is_some_and(|node| node.health == Health::Suspect);
-        for silent in self.nodes().filter(|node| is_silent(&node.id) && node.share() != Share::Lost) {
-            for (id, chunk) in self.chunks_on(silent.id, None).filter_map(|id| Some((id, self.chunk(id)?))) {
-                let live = || chunk.replicas.iter().filter(|node| self.share_of(**node, id) != Share::Lost);
+        let mut risks = self.kept_risks();
+        let mut unreadable = 0;
+        let is_silent = |node: &NodeId| {
+            self.node(*node)
+                .is_some_and(|node| node.health == Health::Suspect)
+        };
+        for silent in self
+            .nodes()
+            .filter(|node| is_silent(&node.id) && node.share() != Share::Lost)
+        {
+            for (id, chunk) in self
+                .chunks_on(silent.id, None)
+                .filter_map(|id| Some((id, self.chunk(id)?)))
+            {
+                let live = || {
+                    chunk
+                        .replicas
+                        .iter()
+                        .filter(|node| self.share_of(**node, id) != Share::Lost)
+                };
                 // A chunk on several silent nodes is only counted for the first of them.
-                if !chunk.is_published() || live().find(|node| is_silent(node)) != Some(&silent.id) {
+                if !chunk.is_published() || live().find(|node| is_silent(node)) != Some(&silent.id)
+                {
                     continue;
                 }
                 let answering = live().filter(|node| !is_silent(node)).count();
                 unreadable += u64::from(answering == 0);
                 for node in live() {
                     let risk = risks.entry(*node).or_default();
-                    for (left, enter) in
-                        [(chunk.live() as usize - 1, false), (answering - usize::from(!is_silent(node)), true)]
-                    {
+                    for (left, enter) in [
+                        (chunk.live() as usize - 1, false),
+                        (answering - usize::from(!is_silent(node)), true),
+                    ] {
                         match left {
                             0 => risk.lost.count(chunk.length.into(), enter),
                             1 => risk.endangered.count(chunk.length.into(), enter),
@@ -194,6 +247,9 @@ impl State {
             }
         }
         risks.retain(|_, risk| *risk != Risk::default());
-        Risks { by_node: risks, unreadable }
+        Risks {
+            by_node: risks,
+            unreadable,
+        }
     }
 }

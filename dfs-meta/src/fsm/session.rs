@@ -19,7 +19,12 @@ pub(super) const OUTCOMES_MAX: usize = 4096;
 const DESCRIPTION_MAX: usize = 1024;
 
 impl State {
-    pub(super) fn open_session(&mut self, now_ns: i64, client_id: Uuid, description: &str) -> Outcome {
+    pub(super) fn open_session(
+        &mut self,
+        now_ns: i64,
+        client_id: Uuid,
+        description: &str,
+    ) -> Outcome {
         if let Some(session) = self.sessions_by_client.get(&client_id) {
             return Ok(Reply::Session { session: *session });
         }
@@ -44,7 +49,9 @@ impl State {
 
     /// Ends a session, together with its pending versions, unpublished inodes and reservations.
     pub(super) fn end_session(&mut self, now_ns: i64, id: SessionId) {
-        let Some(session) = self.sessions.remove(&id) else { return };
+        let Some(session) = self.sessions.remove(&id) else {
+            return;
+        };
         self.sessions_by_client.remove(&session.client_id);
         let pending: Vec<FileId> = self.pending_of(id).collect();
         for file_id in pending {
@@ -56,12 +63,25 @@ impl State {
     /// Runs one client operation exactly once.
     ///
     /// Retryable refusals are not stored: they changed nothing, and the client retries with the same number.
-    pub(super) fn mutate(&mut self, now_ns: i64, id: SessionId, seq: u64, acked: u64, op: &Op) -> Outcome {
+    pub(super) fn mutate(
+        &mut self,
+        now_ns: i64,
+        id: SessionId,
+        seq: u64,
+        acked: u64,
+        op: &Op,
+    ) -> Outcome {
         let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) else {
-            return Err(Refusal::new(ErrorCode::SessionExpired, format!("session {id} has ended")));
+            return Err(Refusal::new(
+                ErrorCode::SessionExpired,
+                format!("session {id} has ended"),
+            ));
         };
         if acked >= seq {
-            return Err(Refusal::new(ErrorCode::InvalidArgument, format!("seq {seq} is acknowledged by itself")));
+            return Err(Refusal::new(
+                ErrorCode::InvalidArgument,
+                format!("seq {seq} is acknowledged by itself"),
+            ));
         }
         session.acknowledge(acked);
         if seq <= session.acked {
@@ -79,7 +99,9 @@ impl State {
             return Err(Refusal::new(ErrorCode::Overloaded, message));
         }
         let outcome = self.run(now_ns, id, op);
-        let is_final = outcome.as_ref().map_or_else(|refusal| !refusal.code.is_retryable(), |_| true);
+        let is_final = outcome
+            .as_ref()
+            .map_or_else(|refusal| !refusal.code.is_retryable(), |_| true);
         if is_final && let Some(session) = self.sessions.get_mut(&id).map(Arc::make_mut) {
             session.outcomes.insert(seq, Arc::new(outcome.clone()));
         }
@@ -91,7 +113,12 @@ impl Session {
     /// Forgets the outcomes that the client has received.
     fn acknowledge(&mut self, acked: u64) {
         self.acked = self.acked.max(acked);
-        while let Some(first) = self.outcomes.get_min().map(|(seq, _)| *seq).filter(|seq| *seq <= self.acked) {
+        while let Some(first) = self
+            .outcomes
+            .get_min()
+            .map(|(seq, _)| *seq)
+            .filter(|seq| *seq <= self.acked)
+        {
             self.outcomes.remove(&first);
         }
     }

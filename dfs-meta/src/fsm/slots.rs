@@ -53,7 +53,11 @@ pub(super) struct Listed {
 impl Slots {
     /// At most as many as a page has.
     pub(super) fn few(chunks: &[ChunkId]) -> Self {
-        if let [chunk] = chunks { Self::One(*chunk) } else { Self::Few(chunks.into()) }
+        if let [chunk] = chunks {
+            Self::One(*chunk)
+        } else {
+            Self::Few(chunks.into())
+        }
     }
 
     /// `None` unless these are several pages that are full, except for the last one.
@@ -83,25 +87,41 @@ impl Slots {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ChunkId> {
         let (chunks, pages) = self.parts();
-        chunks.iter().chain(pages.iter().flat_map(|page| &page.chunks))
+        chunks
+            .iter()
+            .chain(pages.iter().flat_map(|page| &page.chunks))
     }
 }
 
 impl Listed {
     pub(super) fn new(page: Shared<Page>) -> Self {
-        Self { page, versions: [0; 3] }
+        Self {
+            page,
+            versions: [0; 3],
+        }
     }
 
     /// The best state of the versions that list it.
     pub(super) fn version_state(&self) -> Option<VersionState> {
-        let all = [VersionState::Current, VersionState::Trashed, VersionState::Garbage];
-        all.into_iter().zip(self.versions).find(|(_, versions)| *versions > 0).map(|(version_state, _)| version_state)
+        let all = [
+            VersionState::Current,
+            VersionState::Trashed,
+            VersionState::Garbage,
+        ];
+        all.into_iter()
+            .zip(self.versions)
+            .find(|(_, versions)| *versions > 0)
+            .map(|(version_state, _)| version_state)
     }
 }
 
 impl State {
     /// The slots of a new version that replaces `replaced`, from which it takes all pages that are the same.
-    pub(super) fn new_slots<'a>(&self, chunks: impl Iterator<Item = &'a ChunkId>, replaced: Option<&Slots>) -> Slots {
+    pub(super) fn new_slots<'a>(
+        &self,
+        chunks: impl Iterator<Item = &'a ChunkId>,
+        replaced: Option<&Slots>,
+    ) -> Slots {
         let replaced = replaced.map_or(&[][..], Slots::pages);
         // Pages without versions are forgotten, so this is free.
         let mut free = self.pages.get_max().map_or(0, |(last, _)| last + 1);
@@ -115,16 +135,26 @@ impl State {
             if page.is_empty() {
                 return Slots::Paged(pages.into());
             }
-            let same = replaced.get(pages.len()).filter(|other| *other.chunks == *page);
+            let same = replaced
+                .get(pages.len())
+                .filter(|other| *other.chunks == *page);
             pages.push(same.cloned().unwrap_or_else(|| {
                 free += 1;
-                Shared::new(Page { id: free - 1, chunks: page.into() })
+                Shared::new(Page {
+                    id: free - 1,
+                    chunks: page.into(),
+                })
             }));
         }
     }
 
     /// Changes how the slots of a version count. `None` is for a version that is not there.
-    pub(super) fn count_slots(&mut self, slots: &Slots, from: Option<VersionState>, to: Option<VersionState>) {
+    pub(super) fn count_slots(
+        &mut self,
+        slots: &Slots,
+        from: Option<VersionState>,
+        to: Option<VersionState>,
+    ) {
         let (chunks, pages) = slots.parts();
         self.count_chunks(chunks, from, to);
         for page in pages {
@@ -140,7 +170,10 @@ impl State {
         from: Option<VersionState>,
         to: Option<VersionState>,
     ) -> (Option<VersionState>, Option<VersionState>) {
-        let listed = self.pages.entry(page.id).or_insert_with(|| Listed::new(Shared::clone(page)));
+        let listed = self
+            .pages
+            .entry(page.id)
+            .or_insert_with(|| Listed::new(Shared::clone(page)));
         let before = listed.version_state();
         if let Some(from) = from {
             let versions = &mut listed.versions[from as usize];
@@ -156,7 +189,12 @@ impl State {
         (before, after)
     }
 
-    fn count_chunks(&mut self, chunks: &[ChunkId], from: Option<VersionState>, to: Option<VersionState>) {
+    fn count_chunks(
+        &mut self,
+        chunks: &[ChunkId],
+        from: Option<VersionState>,
+        to: Option<VersionState>,
+    ) {
         if from == to {
             return;
         }

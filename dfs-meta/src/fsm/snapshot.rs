@@ -225,11 +225,14 @@ struct Output<W: Write> {
 impl<W: Write> Output<W> {
     fn put(&mut self, record: &Record) -> io::Result<()> {
         self.buffer.clear();
-        self.buffer = postcard::to_extend(record, std::mem::take(&mut self.buffer)).map_err(io::Error::other)?;
+        self.buffer = postcard::to_extend(record, std::mem::take(&mut self.buffer))
+            .map_err(io::Error::other)?;
         let length = u32::try_from(self.buffer.len()).map_err(io::Error::other)?;
         // No snapshot is better than an unreadable one, because the log is purged after a snapshot.
         if self.buffer.len() > RECORD_MAX {
-            return Err(io::Error::other(format!("a record of {length} bytes does not fit into a snapshot")));
+            return Err(io::Error::other(format!(
+                "a record of {length} bytes does not fit into a snapshot"
+            )));
         }
         self.sink.write_all(&length.to_le_bytes())?;
         self.sink.write_all(&self.buffer)?;
@@ -238,7 +241,11 @@ impl<W: Write> Output<W> {
     }
 
     /// Writes a long list as several records.
-    fn put_pieces<T>(&mut self, ids: impl Iterator<Item = T>, record: impl Fn(Vec<T>) -> Record) -> io::Result<()> {
+    fn put_pieces<T>(
+        &mut self,
+        ids: impl Iterator<Item = T>,
+        record: impl Fn(Vec<T>) -> Record,
+    ) -> io::Result<()> {
         let mut ids = ids.peekable();
         while ids.peek().is_some() {
             let piece = ids.by_ref().take(RECORD_IDS_MAX).collect();
@@ -255,7 +262,11 @@ impl State {
     /// # Errors
     /// The errors of the sink.
     pub fn write_snapshot(&self, sink: &mut impl Write) -> io::Result<()> {
-        let mut out = Output { sink: BufWriter::with_capacity(1 << 18, sink), buffer: Vec::new(), records: 0 };
+        let mut out = Output {
+            sink: BufWriter::with_capacity(1 << 18, sink),
+            buffer: Vec::new(),
+            records: 0,
+        };
         out.sink.write_all(&FORMAT.to_le_bytes())?;
         out.put(&Record::Header {
             cluster_id: self.cluster_id,
@@ -272,14 +283,22 @@ impl State {
         for node in self.nodes.values() {
             out.put(&Record::Node(Arc::clone(node)))?;
             if node.admin != Admin::InService {
-                out.put(&Record::Admin { node: node.id, admin: node.admin })?;
+                out.put(&Record::Admin {
+                    node: node.id,
+                    admin: node.admin,
+                })?;
             }
         }
         for (node, recount) in &self.recounts {
-            out.put(&Record::Recount { node: *node, ranges: recount.ranges().to_vec() })?;
+            out.put(&Record::Recount {
+                node: *node,
+                ranges: recount.ranges().to_vec(),
+            })?;
         }
         if let Some(recount) = &self.rewanted {
-            out.put(&Record::Wanted { ranges: recount.ranges().to_vec() })?;
+            out.put(&Record::Wanted {
+                ranges: recount.ranges().to_vec(),
+            })?;
         }
         if let Some(earlier) = self.earlier_quorum {
             out.put(&Record::EarlierQuorum(earlier))?;
@@ -287,7 +306,9 @@ impl State {
         self.write_sessions(&mut out)?;
         self.write_tree(&mut out)?;
         self.write_content(&mut out)?;
-        out.put(&Record::Events { last: self.events.last() })?;
+        out.put(&Record::Events {
+            last: self.events.last(),
+        })?;
         for event in self.events.events() {
             out.put(&Record::Event(Arc::clone(event)))?;
         }
@@ -301,7 +322,10 @@ impl State {
             out.put(&Record::Backup { at_s })?;
         }
         for (to_ns, by_ns) in &self.leaps {
-            out.put(&Record::Leap { to_ns: *to_ns, by_ns: *by_ns })?;
+            out.put(&Record::Leap {
+                to_ns: *to_ns,
+                by_ns: *by_ns,
+            })?;
         }
         let records = out.records;
         out.put(&Record::End { records })?;
@@ -318,7 +342,11 @@ impl State {
                 acked: session.acked,
             })?;
             for (seq, outcome) in &session.outcomes {
-                out.put(&Record::Outcome { session: *id, seq: *seq, outcome: Arc::clone(outcome) })?;
+                out.put(&Record::Outcome {
+                    session: *id,
+                    seq: *seq,
+                    outcome: Arc::clone(outcome),
+                })?;
             }
         }
         Ok(())
@@ -326,52 +354,127 @@ impl State {
 
     fn write_tree(&self, out: &mut Output<impl Write>) -> io::Result<()> {
         for (ino, inode) in &self.inodes {
-            out.put(&Record::Inode { ino: *ino, inode: Shared::clone(inode) })?;
+            out.put(&Record::Inode {
+                ino: *ino,
+                inode: Shared::clone(inode),
+            })?;
         }
         for ((parent, name), ino) in &self.dentries {
-            out.put(&Record::Dentry { parent: *parent, name: name.clone(), ino: *ino })?;
+            out.put(&Record::Dentry {
+                parent: *parent,
+                name: name.clone(),
+                ino: *ino,
+            })?;
         }
         for (ino, unpublished) in &self.unpublished {
-            out.put(&Record::Unpublished { ino: *ino, session: unpublished.session })?;
-            for Reserved { parent, name, replaces } in &unpublished.names {
-                let (parent, replaces) = (*parent, *replaces);
-                out.put(&Record::Reserved { ino: *ino, parent, name: name.clone(), replaces })?;
+            out.put(&Record::Unpublished {
+                ino: *ino,
+                session: unpublished.session,
+            })?;
+            for Reserved {
+                parent,
+                name,
+                replaces,
+            } in &unpublished.names
+            {
+                let parent = *parent;
+                let replaces = *replaces;
+                out.put(&Record::Reserved {
+                    ino: *ino,
+                    parent,
+                    name: name.clone(),
+                    replaces,
+                })?;
             }
         }
         for (ino, origin) in &self.orphans {
-            out.put(&Record::Orphan { ino: *ino, origin: origin.clone() })?;
+            out.put(&Record::Orphan {
+                ino: *ino,
+                origin: origin.clone(),
+            })?;
         }
         Ok(())
     }
 
     fn write_content(&self, out: &mut Output<impl Write>) -> io::Result<()> {
         for (id, chunk) in &self.chunks {
-            let (length, sha256, replicas) = (chunk.length, chunk.sha256, chunk.replicas.iter().copied().collect());
-            out.put(&Record::Chunk { id: *id, length, sha256, replicas })?;
+            let length = chunk.length;
+            let sha256 = chunk.sha256;
+            let replicas = chunk.replicas.iter().copied().collect();
+            out.put(&Record::Chunk {
+                id: *id,
+                length,
+                sha256,
+                replicas,
+            })?;
         }
         // Must come before the versions: how references count has to be known when the slots of a version are read.
         for (id, entry) in &self.trash {
-            out.put(&Record::Trashed { id: *id, entry: Arc::clone(entry) })?;
+            out.put(&Record::Trashed {
+                id: *id,
+                entry: Arc::clone(entry),
+            })?;
         }
         for (id, listed) in &self.pages {
-            out.put(&Record::Page { id: *id, chunks: listed.page.chunks.to_vec() })?;
+            out.put(&Record::Page {
+                id: *id,
+                chunks: listed.page.chunks.to_vec(),
+            })?;
         }
         for (id, version) in &self.versions {
-            let Version { ino, size, chunk_size, published_s, .. } = **version;
+            let Version {
+                ino,
+                size,
+                chunk_size,
+                published_s,
+                ..
+            } = **version;
             let freed_ns = self.garbage.get(id).copied();
-            out.put(&Record::Version { id: *id, ino, size, chunk_size, published_s, freed_ns })?;
+            out.put(&Record::Version {
+                id: *id,
+                ino,
+                size,
+                chunk_size,
+                published_s,
+                freed_ns,
+            })?;
             match version.chunks.pages() {
-                [] => out.put_pieces(version.chunks.iter().copied(), |chunks| Record::Slots { id: *id, chunks })?,
-                pages => out.put_pieces(pages.iter().map(|page| page.id), |pages| Record::Pages { id: *id, pages })?,
+                [] => out.put_pieces(version.chunks.iter().copied(), |chunks| Record::Slots {
+                    id: *id,
+                    chunks,
+                })?,
+                pages => out.put_pieces(pages.iter().map(|page| page.id), |pages| {
+                    Record::Pages { id: *id, pages }
+                })?,
             }
         }
         for (id, pending) in &self.pending {
-            let Pending { session, ino, chunk_size, publications, opened_ns, .. } = *pending;
-            out.put(&Record::Pending { id: *id, session, ino, chunk_size, publications, opened_ns })?;
-            out.put_pieces(pending.held.iter().copied(), |chunks| Record::Held { id: *id, chunks })?;
+            let Pending {
+                session,
+                ino,
+                chunk_size,
+                publications,
+                opened_ns,
+                ..
+            } = *pending;
+            out.put(&Record::Pending {
+                id: *id,
+                session,
+                ino,
+                chunk_size,
+                publications,
+                opened_ns,
+            })?;
+            out.put_pieces(pending.held.iter().copied(), |chunks| Record::Held {
+                id: *id,
+                chunks,
+            })?;
         }
         for node in self.nodes.keys() {
-            out.put_pieces(self.doomed(*node), |chunks| Record::Doomed { node: *node, chunks })?;
+            out.put_pieces(self.doomed(*node), |chunks| Record::Doomed {
+                node: *node,
+                chunks,
+            })?;
         }
         Ok(())
     }

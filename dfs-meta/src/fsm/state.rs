@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use dfs_common::{Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, Uuid};
+use dfs_common::{
+    Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, Uuid,
+};
 use imbl::{OrdMap, OrdSet};
 
 use super::{
@@ -15,7 +17,8 @@ use super::{
     name::Name,
     rebalance::Rebalance,
     record::{
-        Body, Chunk, Counters, DoomedOn, Inode, Node, Origin, Pending, Session, Shared, Trashed, Unpublished, Version,
+        Body, Chunk, Counters, DoomedOn, Inode, Node, Origin, Pending, Session, Shared, Trashed,
+        Unpublished, Version,
     },
     recount::Recount,
     replication::EarlierQuorum,
@@ -131,7 +134,10 @@ impl Default for State {
     /// An empty root directory, in a cluster without an id.
     fn default() -> Self {
         let root = Inode {
-            body: Body::Directory { parent: InodeId::ROOT, subdirs: 0 },
+            body: Body::Directory {
+                parent: InodeId::ROOT,
+                subdirs: 0,
+            },
             mode: 0o755,
             uid: 0,
             gid: 0,
@@ -143,7 +149,10 @@ impl Default for State {
             xattrs: None,
             place: None,
         };
-        Self { inodes: OrdMap::unit(InodeId::ROOT, Shared::new(root)), ..Self::empty() }
+        Self {
+            inodes: OrdMap::unit(InodeId::ROOT, Shared::new(root)),
+            ..Self::empty()
+        }
     }
 }
 
@@ -216,7 +225,11 @@ impl State {
             Command::SetRules { rules } => Some(*rules),
             _ => None,
         };
-        batch.commands.iter().filter_map(set).fold(self.rules, u32::max)
+        batch
+            .commands
+            .iter()
+            .filter_map(set)
+            .fold(self.rules, u32::max)
     }
 
     /// Applies the commands in order and returns the outcome of each. A refused command changes nothing.
@@ -238,25 +251,47 @@ impl State {
                 Command::Mutate { session, .. } => Some(*session),
                 _ => None,
             };
-            self.changes.drain(..).for_each(|change| on_change(session, change));
+            self.changes
+                .drain(..)
+                .for_each(|change| on_change(session, change));
         }
         outcomes
     }
 
     fn apply_one(&mut self, now_ns: i64, command: &Command) -> Outcome {
         match command {
-            Command::InitCluster { cluster_id, settings } => self.init_cluster(now_ns, *cluster_id, *settings),
-            Command::OpenSession { client_id, description } => self.open_session(now_ns, *client_id, description),
+            Command::InitCluster {
+                cluster_id,
+                settings,
+            } => self.init_cluster(now_ns, *cluster_id, *settings),
+            Command::OpenSession {
+                client_id,
+                description,
+            } => self.open_session(now_ns, *client_id, description),
             Command::CloseSession { session } => {
                 self.end_session(now_ns, *session);
                 Ok(Reply::Done)
             }
             Command::ExpireSessions { sessions } => {
-                sessions.iter().for_each(|session| self.end_session(now_ns, *session));
+                sessions
+                    .iter()
+                    .for_each(|session| self.end_session(now_ns, *session));
                 Ok(Reply::Done)
             }
-            Command::Mutate { session, seq, acked, op } => self.mutate(now_ns, *session, *seq, *acked, op),
-            Command::RegisterNode { uuid, name, address, rack, capacity_bytes, incarnation } => {
+            Command::Mutate {
+                session,
+                seq,
+                acked,
+                op,
+            } => self.mutate(now_ns, *session, *seq, *acked, op),
+            Command::RegisterNode {
+                uuid,
+                name,
+                address,
+                rack,
+                capacity_bytes,
+                incarnation,
+            } => {
                 let asked = super::node::Registration {
                     uuid: *uuid,
                     name,
@@ -267,8 +302,12 @@ impl State {
                 };
                 self.register_node(now_ns, &asked)
             }
-            Command::DeregisterNode { node, incarnation } => self.deregister_node(now_ns, *node, *incarnation),
-            Command::SetNodeHealth { node, health, from } => self.set_node_health(now_ns, *node, *health, *from),
+            Command::DeregisterNode { node, incarnation } => {
+                self.deregister_node(now_ns, *node, *incarnation)
+            }
+            Command::SetNodeHealth { node, health, from } => {
+                self.set_node_health(now_ns, *node, *health, *from)
+            }
             Command::CommitChunks { receipts } => Ok(self.commit_chunks(receipts)),
             Command::ReplicasAdded { replicas } => Ok(self.replicas_added(replicas)),
             Command::ReplicasLost { node, chunks } => Ok(self.replicas_lost(*node, chunks)),
@@ -297,54 +336,151 @@ impl State {
                 self.rules = self.rules.max(*rules);
                 Ok(Reply::Done)
             }
-            Command::SetReplication { replication, write_quorum } => {
-                self.set_replication(now_ns, *replication, *write_quorum)
-            }
+            Command::SetReplication {
+                replication,
+                write_quorum,
+            } => self.set_replication(now_ns, *replication, *write_quorum),
         }
     }
 
     /// Runs one client operation. It either takes effect completely, or is refused before it has changed anything.
     pub(super) fn run(&mut self, now_ns: i64, session: SessionId, op: &Op) -> Outcome {
         match op {
-            Op::Create { parent, name, mode, uid, gid, exclusive, file_id } => {
-                let new = super::namespace::New { parent: *parent, name, mode: *mode, uid: *uid, gid: *gid };
+            Op::Create {
+                parent,
+                name,
+                mode,
+                uid,
+                gid,
+                exclusive,
+                file_id,
+            } => {
+                let new = super::namespace::New {
+                    parent: *parent,
+                    name,
+                    mode: *mode,
+                    uid: *uid,
+                    gid: *gid,
+                };
                 self.create(now_ns, session, &new, *exclusive, *file_id)
             }
-            Op::Mkdir { parent, name, mode, uid, gid } => {
-                let new = super::namespace::New { parent: *parent, name, mode: *mode, uid: *uid, gid: *gid };
+            Op::Mkdir {
+                parent,
+                name,
+                mode,
+                uid,
+                gid,
+            } => {
+                let new = super::namespace::New {
+                    parent: *parent,
+                    name,
+                    mode: *mode,
+                    uid: *uid,
+                    gid: *gid,
+                };
                 self.mkdir(now_ns, &new)
             }
-            Op::Symlink { parent, name, target, uid, gid } => {
-                let new = super::namespace::New { parent: *parent, name, mode: 0o777, uid: *uid, gid: *gid };
+            Op::Symlink {
+                parent,
+                name,
+                target,
+                uid,
+                gid,
+            } => {
+                let new = super::namespace::New {
+                    parent: *parent,
+                    name,
+                    mode: 0o777,
+                    uid: *uid,
+                    gid: *gid,
+                };
                 self.symlink(now_ns, &new, target)
             }
-            Op::Mknod { parent, name, kind, mode, uid, gid, rdev, file_id } => {
-                let new = super::namespace::New { parent: *parent, name, mode: *mode, uid: *uid, gid: *gid };
+            Op::Mknod {
+                parent,
+                name,
+                kind,
+                mode,
+                uid,
+                gid,
+                rdev,
+                file_id,
+            } => {
+                let new = super::namespace::New {
+                    parent: *parent,
+                    name,
+                    mode: *mode,
+                    uid: *uid,
+                    gid: *gid,
+                };
                 self.mknod(now_ns, &new, *kind, *rdev, *file_id)
             }
             Op::Link { ino, parent, name } => self.link(now_ns, session, *ino, *parent, name),
             Op::Unlink { parent, name } => self.unlink(now_ns, session, *parent, name),
             Op::Rmdir { parent, name } => self.rmdir(now_ns, session, *parent, name),
-            Op::Rename { parent, name, new_parent, new_name, no_replace, exchange } => {
-                let from = super::rename::DentryKey { parent: *parent, name };
-                let to = super::rename::DentryKey { parent: *new_parent, name: new_name };
+            Op::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                no_replace,
+                exchange,
+            } => {
+                let from = super::rename::DentryKey {
+                    parent: *parent,
+                    name,
+                };
+                let to = super::rename::DentryKey {
+                    parent: *new_parent,
+                    name: new_name,
+                };
                 self.rename(now_ns, session, from, to, *no_replace, *exchange)
             }
             Op::SetAttr { ino, set } => self.set_attr(now_ns, session, *ino, set),
-            Op::SetXattr { ino, name, value, create, replace } => {
-                self.set_xattr(now_ns, session, *ino, name, value, *create, *replace)
-            }
+            Op::SetXattr {
+                ino,
+                name,
+                value,
+                create,
+                replace,
+            } => self.set_xattr(now_ns, session, *ino, name, value, *create, *replace),
             Op::RemoveXattr { ino, name } => self.remove_xattr(now_ns, session, *ino, name),
             Op::OpenWrite { ino, file_id } => self.open_write(now_ns, session, *ino, *file_id),
-            Op::CommitFile { file_id, size, chunks, set, done } => {
-                let content = Content { size: *size, chunks, set };
+            Op::CommitFile {
+                file_id,
+                size,
+                chunks,
+                set,
+                done,
+            } => {
+                let content = Content {
+                    size: *size,
+                    chunks,
+                    set,
+                };
                 self.commit_file(now_ns, session, *file_id, &content, *done)
             }
             Op::AbortFile { file_id } => self.abort_file(now_ns, session, *file_id),
-            Op::Restore { file_id, parent, name } => self.restore(now_ns, *file_id, *parent, name),
+            Op::Restore {
+                file_id,
+                parent,
+                name,
+            } => self.restore(now_ns, *file_id, *parent, name),
             Op::LeaveFile { file_id } => self.leave_file(now_ns, session, *file_id),
-            Op::CommitChanges { file_id, base, size, chunks, set, done } => {
-                let changes = Changes { base: *base, size: *size, chunks, set };
+            Op::CommitChanges {
+                file_id,
+                base,
+                size,
+                chunks,
+                set,
+                done,
+            } => {
+                let changes = Changes {
+                    base: *base,
+                    size: *size,
+                    chunks,
+                    set,
+                };
                 self.commit_changes(now_ns, session, *file_id, &changes, *done)
             }
         }
@@ -354,16 +490,33 @@ impl State {
         if let Some(cluster_id) = self.cluster_id {
             return Ok(Reply::Cluster { cluster_id });
         }
-        let sane = settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
+        let sane =
+            settings.chunk_size > 0 && (1..=settings.replication).contains(&settings.write_quorum);
         if cluster_id.is_zero() || !sane {
-            return Err(Refusal::new(ErrorCode::InvalidArgument, format!("cannot set up a cluster with {settings:?}")));
+            return Err(Refusal::new(
+                ErrorCode::InvalidArgument,
+                format!("cannot set up a cluster with {settings:?}"),
+            ));
         }
         self.cluster_id = Some(cluster_id);
         self.settings = settings;
-        let Settings { chunk_size, replication, write_quorum } = settings;
-        self.event(now_ns, Fact::ClusterMade { replication, write_quorum, chunk_size });
+        let Settings {
+            chunk_size,
+            replication,
+            write_quorum,
+        } = settings;
+        self.event(
+            now_ns,
+            Fact::ClusterMade {
+                replication,
+                write_quorum,
+                chunk_size,
+            },
+        );
         if let Some(root) = self.inode_mut(InodeId::ROOT) {
-            (root.atime_ns, root.mtime_ns, root.ctime_ns) = (now_ns, now_ns, now_ns);
+            root.atime_ns = now_ns;
+            root.mtime_ns = now_ns;
+            root.ctime_ns = now_ns;
         }
         Ok(Reply::Cluster { cluster_id })
     }
@@ -382,7 +535,11 @@ impl State {
     }
 
     /// The inode, if this session may see it.
-    pub(super) fn visible(&self, session: Option<SessionId>, ino: InodeId) -> Result<&Inode, ErrorCode> {
+    pub(super) fn visible(
+        &self,
+        session: Option<SessionId>,
+        ino: InodeId,
+    ) -> Result<&Inode, ErrorCode> {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
         match self.unpublished.get(&ino) {
             Some(unpublished) if Some(unpublished.session) != session => Err(ErrorCode::NotFound),
@@ -395,7 +552,9 @@ impl State {
         let inode = self.inodes.get(&ino).ok_or(ErrorCode::NotFound)?;
         match inode.body {
             Body::Directory { .. } => Ok(inode),
-            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => Err(ErrorCode::NotDirectory),
+            Body::File { .. } | Body::Symlink { .. } | Body::Special { .. } => {
+                Err(ErrorCode::NotDirectory)
+            }
         }
     }
 
@@ -407,11 +566,17 @@ impl State {
     pub(super) fn attr_of(&self, ino: InodeId, inode: &Inode) -> Attr {
         let (kind, size, nlink, rdev, file_id) = match &inode.body {
             Body::File { version } => {
-                let size = version.and_then(|id| self.versions.get(&id)).map_or(0, |version| version.size);
+                let size = version
+                    .and_then(|id| self.versions.get(&id))
+                    .map_or(0, |version| version.size);
                 (FileKind::File, size, inode.names, 0, *version)
             }
-            Body::Directory { subdirs, .. } => (FileKind::Directory, 0, subdirs.saturating_add(2), 0, None),
-            Body::Symlink { target } => (FileKind::Symlink, target.len() as u64, inode.names, 0, None),
+            Body::Directory { subdirs, .. } => {
+                (FileKind::Directory, 0, subdirs.saturating_add(2), 0, None)
+            }
+            Body::Symlink { target } => {
+                (FileKind::Symlink, target.len() as u64, inode.names, 0, None)
+            }
             Body::Special { kind, rdev } => (*kind, 0, inode.names, *rdev, None),
         };
         Attr {
@@ -432,7 +597,11 @@ impl State {
     }
 
     pub(super) fn mutated(&self, ino: InodeId) -> Reply {
-        Reply::Mutated { attr: self.attr(ino), file_id: None, existed: false }
+        Reply::Mutated {
+            attr: self.attr(ino),
+            file_id: None,
+            existed: false,
+        }
     }
 
     /// A refusal that names an inode.
@@ -442,6 +611,9 @@ impl State {
 
     /// A refusal that names an entry of a directory.
     pub(super) fn refuse_name(code: ErrorCode, parent: InodeId, name: &[u8]) -> Refusal {
-        Refusal::new(code, format!("\"{}\" in directory {parent}: {code}", name.escape_ascii()))
+        Refusal::new(
+            code,
+            format!("\"{}\" in directory {parent}: {code}", name.escape_ascii()),
+        )
     }
 }

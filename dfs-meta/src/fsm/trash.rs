@@ -50,7 +50,11 @@ impl Cursor {
     /// The position before all entries of a path.
     #[must_use]
     pub fn before(path: &[u8]) -> Self {
-        Self { path: path.into(), at_ns: i64::MIN, id: FileId([0; 16]) }
+        Self {
+            path: path.into(),
+            at_ns: i64::MIN,
+            id: FileId([0; 16]),
+        }
     }
 }
 
@@ -61,8 +65,17 @@ impl State {
     }
 
     /// Moves a version that is no longer current to the trash, if it is worth keeping. Otherwise it becomes garbage.
-    pub(super) fn retire_version(&mut self, now_ns: i64, id: FileId, ino: InodeId, inode: &Inode, origin: Origin) {
-        let Some(version) = self.versions.get(&id) else { return };
+    pub(super) fn retire_version(
+        &mut self,
+        now_ns: i64,
+        id: FileId,
+        ino: InodeId,
+        inode: &Inode,
+        origin: Origin,
+    ) {
+        let Some(version) = self.versions.get(&id) else {
+            return;
+        };
         let was_current_s = seconds(now_ns).saturating_sub(version.published_s);
         let is_young = was_current_s < YOUNG_AGE_S && !self.is_in_backup(id);
         if !self.keeps_trash() || (is_young && self.has_many(&origin.path)) {
@@ -95,33 +108,49 @@ impl State {
     /// that was published in the same second.
     pub(super) fn is_in_backup(&self, id: FileId) -> bool {
         let published_s = self.versions.get(&id).map(|version| version.published_s);
-        published_s.zip(self.backup_s).is_some_and(|(published_s, backup_s)| published_s <= backup_s)
+        published_s
+            .zip(self.backup_s)
+            .is_some_and(|(published_s, backup_s)| published_s <= backup_s)
     }
 
     fn has_many(&self, path: &Arc<[u8]>) -> bool {
-        let same = self.trash_by_path.range(Cursor::before(path)..).take_while(|other| other.path == *path);
+        let same = self
+            .trash_by_path
+            .range(Cursor::before(path)..)
+            .take_while(|other| other.path == *path);
         same.take(YOUNG_ENTRIES_MAX).count() == YOUNG_ENTRIES_MAX
     }
 
     /// Adds an entry. The caller updates the references to its chunks.
     pub(super) fn enter_trash(&mut self, id: FileId, entry: Arc<Trashed>) {
         self.trash_by_age.insert((entry.at_ns, id));
-        self.trash_by_path.insert(Cursor { path: Arc::clone(&entry.path), at_ns: entry.at_ns, id });
+        self.trash_by_path.insert(Cursor {
+            path: Arc::clone(&entry.path),
+            at_ns: entry.at_ns,
+            id,
+        });
         self.trash.insert(id, entry);
     }
 
     fn leave_trash(&mut self, id: FileId) -> Option<Arc<Trashed>> {
         let entry = self.trash.remove(&id)?;
         self.trash_by_age.remove(&(entry.at_ns, id));
-        self.trash_by_path.remove(&Cursor { path: Arc::clone(&entry.path), at_ns: entry.at_ns, id });
+        self.trash_by_path.remove(&Cursor {
+            path: Arc::clone(&entry.path),
+            at_ns: entry.at_ns,
+            id,
+        });
         Some(entry)
     }
 
     /// Turns entries into garbage. Those that are not in the trash are skipped.
     pub(super) fn drop_trash(&mut self, ids: &[FileId]) -> Reply {
-        let (mut versions, mut bytes) = (0, 0);
+        let mut versions = 0;
+        let mut bytes = 0;
         for id in ids {
-            let Some(entry) = self.leave_trash(*id) else { continue };
+            let Some(entry) = self.leave_trash(*id) else {
+                continue;
+            };
             versions += 1;
             bytes += self.versions.get(id).map_or(0, |version| version.size);
             self.move_version(*id, VersionState::Trashed, VersionState::Garbage);
@@ -133,19 +162,33 @@ impl State {
 
     pub(super) fn set_trash_retention(&mut self, retention_ns: i64) -> Outcome {
         if retention_ns < 0 {
-            return Err(Refusal::new(ErrorCode::InvalidArgument, "the retention of the trash is a time, 0 or more"));
+            return Err(Refusal::new(
+                ErrorCode::InvalidArgument,
+                "the retention of the trash is a time, 0 or more",
+            ));
         }
         self.trash_retention_ns = retention_ns;
         Ok(Reply::Done)
     }
 
     /// Restores an entry as a file with a new inode. The name must be free.
-    pub(super) fn restore(&mut self, now_ns: i64, id: FileId, parent: InodeId, name: &[u8]) -> Outcome {
+    pub(super) fn restore(
+        &mut self,
+        now_ns: i64,
+        id: FileId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Outcome {
         if !self.trash.contains_key(&id) {
-            return Err(Refusal::new(ErrorCode::NotFound, format!("version {id} is not in the trash")));
+            return Err(Refusal::new(
+                ErrorCode::NotFound,
+                format!("version {id} is not in the trash"),
+            ));
         }
         self.check_free(parent, name)?;
-        let Some(entry) = self.leave_trash(id) else { return Err(ErrorCode::Internal.into()) };
+        let Some(entry) = self.leave_trash(id) else {
+            return Err(ErrorCode::Internal.into());
+        };
         let ino = InodeId(self.next_ino);
         self.next_ino += 1;
         let inode = Inode {
@@ -163,7 +206,8 @@ impl State {
         };
         self.inodes.insert(ino, Shared::new(inode));
         if let Some(version) = self.versions.get_mut(&id).map(Shared::make_mut) {
-            (version.ino, version.published_s) = (ino, seconds(now_ns));
+            version.ino = ino;
+            version.published_s = seconds(now_ns);
         }
         self.move_version(id, VersionState::Trashed, VersionState::Current);
         self.insert_dentry(parent, Name::from_slice(name), ino);
@@ -171,7 +215,11 @@ impl State {
         let bytes = self.versions.get(&id).map_or(0, |version| version.size);
         let name = String::from_utf8_lossy(&self.path_of_entry(parent, name)).into_owned();
         self.event(now_ns, Fact::TrashRestored { name, bytes });
-        Ok(Reply::Mutated { attr: self.attr(ino), file_id: Some(id), existed: false })
+        Ok(Reply::Mutated {
+            attr: self.attr(ino),
+            file_id: Some(id),
+            existed: false,
+        })
     }
 }
 
@@ -186,7 +234,8 @@ impl State {
     /// The end of the second in which the last backup was made, by cluster time in nanoseconds; 0 without a backup.
     #[must_use]
     pub fn backup_ns(&self) -> i64 {
-        self.backup_s.map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
+        self.backup_s
+            .map_or(0, |at_s| (i64::from(at_s) + 1) * 1_000_000_000)
     }
 
     /// Whether the last [`Command::NoteBackup`](super::Command::NoteBackup) covers everything in this state. `now_ns` is
@@ -200,7 +249,10 @@ impl State {
     #[must_use]
     pub fn trashed(&self, id: FileId) -> Option<(&Trashed, u64)> {
         let entry = self.trash.get(&id)?;
-        Some((entry, self.versions.get(&id).map_or(0, |version| version.size)))
+        Some((
+            entry,
+            self.versions.get(&id).map_or(0, |version| version.size),
+        ))
     }
 
     /// When each version entered the trash (nanoseconds), oldest first.
@@ -210,6 +262,7 @@ impl State {
 
     /// Entries after `after`, sorted by path.
     pub fn trash_after(&self, after: Cursor) -> impl Iterator<Item = &Cursor> + '_ {
-        self.trash_by_path.range::<_, Cursor>((Bound::Excluded(after), Bound::Unbounded))
+        self.trash_by_path
+            .range::<_, Cursor>((Bound::Excluded(after), Bound::Unbounded))
     }
 }

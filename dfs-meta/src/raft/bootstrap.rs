@@ -144,15 +144,40 @@ fn become_member(core: &Arc<Core>) {
 }
 
 async fn start_raft(core: &Arc<Core>) -> Result<Raft, StartError> {
-    let config = core.settings.openraft().validate().map_err(|e| StartError::Settings(e.to_string()))?;
-    let vote = core.log.clone().read_vote().await.map_err(|e| StartError::Raft(e.to_string()))?.unwrap_or_default();
-    let found = Found { term: vote.leader_id.term, last_index: core.log.last_index().unwrap_or(0) };
-    let network = Network::new(core.peers.clone(), core.stands_in.clone(), core.bad_snapshot.clone());
+    let config = core
+        .settings
+        .openraft()
+        .validate()
+        .map_err(|e| StartError::Settings(e.to_string()))?;
+    let vote = core
+        .log
+        .clone()
+        .read_vote()
+        .await
+        .map_err(|e| StartError::Raft(e.to_string()))?
+        .unwrap_or_default();
+    let found = Found {
+        term: vote.leader_id.term,
+        last_index: core.log.last_index().unwrap_or(0),
+    };
+    let network = Network::new(
+        core.peers.clone(),
+        core.stands_in.clone(),
+        core.bad_snapshot.clone(),
+    );
     let id = core.settings.me.raft_id;
-    let raft = Raft::new(id, Arc::new(config), network, core.log.clone(), core.replica.clone()).await;
+    let raft = Raft::new(
+        id,
+        Arc::new(config),
+        network,
+        core.log.clone(),
+        core.replica.clone(),
+    )
+    .await;
     let raft = raft.map_err(|e| StartError::Raft(e.to_string()))?;
     let raft = core.raft.get_or_init(|| raft).clone();
-    core.tasks.spawn(watcher::run(core.clone(), raft.clone(), found));
+    core.tasks
+        .spawn(watcher::run(core.clone(), raft.clone(), found));
     Ok(raft)
 }
 
@@ -172,7 +197,11 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
         }
         if round % ROUNDS_PER_LINE == 0 {
             let have = answers.len() + 1;
-            tracing::info!(have, majority, "waiting for a majority of the metadata nodes to form the cluster");
+            tracing::info!(
+                have,
+                majority,
+                "waiting for a majority of the metadata nodes to form the cluster"
+            );
         }
         round += 1;
         tokio::time::sleep(HELLO_INTERVAL).await;
@@ -182,7 +211,13 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
     let raft = start_raft(core).await?;
     become_member(core);
     let me = core.settings.me.raft_id;
-    if let Some(first) = core.settings.peers.iter().min_by_key(|peer| peer.raft_id).filter(|peer| peer.raft_id < me) {
+    if let Some(first) = core
+        .settings
+        .peers
+        .iter()
+        .min_by_key(|peer| peer.raft_id)
+        .filter(|peer| peer.raft_id < me)
+    {
         tracing::info!(
             first = first.name,
             address = first.address,
@@ -201,17 +236,31 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
 
 /// Whether the node that answered is the one that is configured at that address.
 fn is_configured(core: &Core, address: &str, hello: &HelloResponse) -> bool {
-    let Some(peer) = core.settings.peers.iter().find(|peer| peer.address == *address) else { return false };
+    let Some(peer) = core
+        .settings
+        .peers
+        .iter()
+        .find(|peer| peer.address == *address)
+    else {
+        return false;
+    };
     let expected = (hello.raft_id, hello.name.as_str()) == (peer.raft_id, peer.name.as_str());
     if !expected {
-        tracing::warn!(address, expected = peer.name, found = hello.name, "check --peers");
+        tracing::warn!(
+            address,
+            expected = peer.name,
+            found = hello.name,
+            "check --peers"
+        );
     }
     expected
 }
 
 /// Receives data from the cluster, and makes this node a full member when it has caught up.
 async fn join(core: &Arc<Core>) -> Result<(), StartError> {
-    tracing::info!("this node has no data, or only part of it: it joins after copying the rest from the others");
+    tracing::info!(
+        "this node has no data, or only part of it: it joins after copying the rest from the others"
+    );
     stamp(core, |dir| dir.set_complete(false)).await?;
     crash::point(Point::JoinBegun);
     core.phase.send_replace(Phase::Joining);
@@ -241,9 +290,20 @@ async fn join(core: &Arc<Core>) -> Result<(), StartError> {
 }
 
 /// Step 1 of joining. Returns the leader's answer, or what is missing.
-fn recovered<'a>(core: &Core, answers: &'a [(String, HelloResponse)]) -> Result<&'a HelloResponse, String> {
-    let initialized: Vec<_> = answers.iter().map(|(_, hello)| hello).filter(|hello| hello.initialized).collect();
-    let term = initialized.iter().map(|hello| hello.term).max().unwrap_or(0);
+fn recovered<'a>(
+    core: &Core,
+    answers: &'a [(String, HelloResponse)],
+) -> Result<&'a HelloResponse, String> {
+    let initialized: Vec<_> = answers
+        .iter()
+        .map(|(_, hello)| hello)
+        .filter(|hello| hello.initialized)
+        .collect();
+    let term = initialized
+        .iter()
+        .map(|hello| hello.term)
+        .max()
+        .unwrap_or(0);
     if initialized.is_empty() {
         let asked: Vec<_> = core.addresses().into_iter().collect();
         return Err(format!(
@@ -251,11 +311,21 @@ fn recovered<'a>(core: &Core, answers: &'a [(String, HelloResponse)]) -> Result<
             asked.join(", ")
         ));
     }
-    let leader = initialized.iter().find(|hello| hello.leading && hello.term == term);
+    let leader = initialized
+        .iter()
+        .find(|hello| hello.leading && hello.term == term);
     let leader = leader.ok_or("there is no leader at the moment")?;
-    let voters: Vec<u64> = leader.members.iter().filter(|member| member.voter).map(|member| member.raft_id).collect();
+    let voters: Vec<u64> = leader
+        .members
+        .iter()
+        .filter(|member| member.voter)
+        .map(|member| member.raft_id)
+        .collect();
     let needed = voters.len() / 2 + 1;
-    let have = initialized.iter().filter(|hello| voters.contains(&hello.raft_id)).count();
+    let have = initialized
+        .iter()
+        .filter(|hello| voters.contains(&hello.raft_id))
+        .count();
     // A node that was never a member has made no promise.
     if leader.member && have < needed {
         return Err(format!("{have} of {needed} other members answer"));
@@ -283,26 +353,44 @@ async fn catch_up(core: &Arc<Core>, leader: &HelloResponse) -> Result<bool, Star
         let fail = |e: super::types::StorageError| StartError::Raft(e.to_string());
         let promised = Vote::new_committed(leader.term, leader.raft_id);
         let mut log = core.log.clone();
-        if log.read_vote().await.map_err(fail)?.is_none_or(|vote| vote < promised) {
+        if log
+            .read_vote()
+            .await
+            .map_err(fail)?
+            .is_none_or(|vote| vote < promised)
+        {
             log.save_vote(&promised).await.map_err(fail)?;
             crash::point(Point::JoinPromised);
         }
         start_raft(core).await?;
     }
-    let Some(raft) = core.raft.get() else { return Ok(false) };
+    let Some(raft) = core.raft.get() else {
+        return Ok(false);
+    };
     let wait = raft.wait(Some(CATCH_UP_TIMEOUT));
     let target = leader.last_log_index;
     tracing::info!(target, leader = leader.name, "catching up");
-    Ok(wait.applied_index_at_least(Some(target), "joining").await.is_ok())
+    Ok(wait
+        .applied_index_at_least(Some(target), "joining")
+        .await
+        .is_ok())
 }
 
-async fn adopt_cluster(core: &Arc<Core>, cluster: ClusterId, epoch: u64, witness: &str) -> Result<(), StartError> {
+async fn adopt_cluster(
+    core: &Arc<Core>,
+    cluster: ClusterId,
+    epoch: u64,
+    witness: &str,
+) -> Result<(), StartError> {
     if core.cluster.get().is_none() {
         core.cluster.set_epoch(epoch);
     }
     let ours = core.cluster.get_or_set(cluster);
     if ours != cluster {
-        return Err(core.dir.other_cluster(ours, cluster, witness.to_owned()).into());
+        return Err(core
+            .dir
+            .other_cluster(ours, cluster, witness.to_owned())
+            .into());
     }
     if core.cluster.epoch() != epoch {
         return Err(core.dir.former(epoch, witness.to_owned()).into());
@@ -319,7 +407,9 @@ pub(super) async fn stamp(
 ) -> Result<(), StartError> {
     let dir = core.dir.clone();
     let stamped = dfs_proto::machine::spawn_blocking(move || f(&dir)).await;
-    stamped.map_err(|e| StartError::Raft(e.to_string()))?.map_err(StartError::DataDir)
+    stamped
+        .map_err(|e| StartError::Raft(e.to_string()))?
+        .map_err(StartError::DataDir)
 }
 
 /// What this node tells the others about itself.
@@ -330,7 +420,11 @@ pub(super) fn hello(core: &Core) -> HelloRequest {
         name: me.name.clone(),
         address: me.address.clone(),
         established: *core.phase.borrow() == Phase::Member,
-        cluster_id: core.cluster.get().map(|id| bytes::Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default(),
+        cluster_id: core
+            .cluster
+            .get()
+            .map(|id| bytes::Bytes::copy_from_slice(id.as_bytes()))
+            .unwrap_or_default(),
         epoch: core.cluster.epoch(),
         look: false,
         process: core.process,
@@ -341,8 +435,18 @@ pub(super) fn hello(core: &Core) -> HelloRequest {
 /// The address that this node has in the membership that it knows; empty if it has none.
 pub(super) fn recorded(core: &Core) -> String {
     let me = core.settings.me.raft_id;
-    let membership = core.raft.get().map(|raft| raft.metrics().borrow().membership_config.clone());
-    membership.and_then(|known| known.membership().get_node(&me).map(|node| node.address.clone())).unwrap_or_default()
+    let membership = core
+        .raft
+        .get()
+        .map(|raft| raft.metrics().borrow().membership_config.clone());
+    membership
+        .and_then(|known| {
+            known
+                .membership()
+                .get_node(&me)
+                .map(|node| node.address.clone())
+        })
+        .unwrap_or_default()
 }
 
 /// Like [`hello_all`], but without processes that claim to be this node.
@@ -356,7 +460,12 @@ async fn hello_others(core: &Core) -> Vec<(String, HelloResponse)> {
 /// name.
 pub(super) async fn hello_all(core: &Core) -> Vec<(String, HelloResponse)> {
     let asked = core.addresses().into_iter().map(|address| async move {
-        let answer = core.peers.at(&address).hello(hello(core), HELLO_TIMEOUT).await.ok()?;
+        let answer = core
+            .peers
+            .at(&address)
+            .hello(hello(core), HELLO_TIMEOUT)
+            .await
+            .ok()?;
         // This may be an address of this node in another spelling.
         let is_me = answer.raft_id == core.settings.me.raft_id && answer.process == core.process;
         (!is_me).then_some((address, answer))
@@ -365,7 +474,11 @@ pub(super) async fn hello_all(core: &Core) -> Vec<(String, HelloResponse)> {
     // A follower's list may be outdated, but it leads to a node that has a newer one.
     let named = answers.iter().flat_map(|(_, hello)| &hello.members);
     let mut known = core.named.lock();
-    known.extend(named.filter(|member| check_address(&member.address).is_ok()).map(|member| member.address.clone()));
+    known.extend(
+        named
+            .filter(|member| check_address(&member.address).is_ok())
+            .map(|member| member.address.clone()),
+    );
     drop(known);
     answers
 }
@@ -374,9 +487,13 @@ pub(super) async fn hello_all(core: &Core) -> Vec<(String, HelloResponse)> {
 async fn name_cluster(core: Arc<Core>) {
     while core.cluster.get().is_none() {
         if let (Some(raft), true) = (core.raft.get(), lease::leading(&core).is_some()) {
-            let retention_ns = i64::try_from(core.settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
+            let retention_ns =
+                i64::try_from(core.settings.trash_retention.as_nanos()).unwrap_or(i64::MAX);
             let commands = vec![
-                Command::InitCluster { cluster_id: ClusterId::random(), settings: core.settings.cluster },
+                Command::InitCluster {
+                    cluster_id: ClusterId::random(),
+                    settings: core.settings.cluster,
+                },
                 Command::SetTrashRetention { retention_ns },
             ];
             let named = tokio::select! {

@@ -60,8 +60,14 @@ pub(crate) struct Changes {
 
 impl Changes {
     pub(crate) fn new() -> Self {
-        let ring = Ring { epoch: random_epoch(), ..Ring::default() };
-        Self { ring: Mutex::new(ring), newest: watch::Sender::new(0) }
+        let ring = Ring {
+            epoch: random_epoch(),
+            ..Ring::default()
+        };
+        Self {
+            ring: Mutex::new(ring),
+            newest: watch::Sender::new(0),
+        }
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring> {
@@ -85,19 +91,34 @@ impl Changes {
 
     /// Starts a new epoch, because entries were skipped.
     pub(crate) fn restart(&self) {
-        *self.ring() = Ring { epoch: random_epoch(), ..Ring::default() };
+        *self.ring() = Ring {
+            epoch: random_epoch(),
+            ..Ring::default()
+        };
         self.newest.send_replace(0);
     }
 
     /// Returns up to `limit` changes after `position` that were not made by `session`.
     pub(crate) fn since(&self, position: Position, session: SessionId, limit: usize) -> News {
         let ring = self.ring();
-        let end = Position { epoch: ring.epoch, number: ring.end() };
+        let end = Position {
+            epoch: ring.epoch,
+            number: ring.end(),
+        };
         if position.epoch != ring.epoch || !(ring.first..=end.number).contains(&position.number) {
-            return News { position: end, is_reset: true, changes: Vec::new(), is_complete: true };
+            return News {
+                position: end,
+                is_reset: true,
+                changes: Vec::new(),
+                is_complete: true,
+            };
         }
         let skip = usize::try_from(position.number - ring.first).expect("no more than are kept");
-        let mut news = News { position: end, is_complete: true, ..News::default() };
+        let mut news = News {
+            position: end,
+            is_complete: true,
+            ..News::default()
+        };
         for (at, (origin, change)) in ring.kept.iter().enumerate().skip(skip) {
             if *origin == Some(session) {
                 continue;
@@ -151,20 +172,27 @@ mod tests {
     fn each_change_by_others_is_told_once_in_order() {
         let changes = Changes::new();
         let start = changes.since(Position::default(), ME, 10);
-        assert!(start.is_reset && start.is_complete, "who knows nothing may keep nothing from before");
+        assert!(
+            start.is_reset && start.is_complete,
+            "who knows nothing may keep nothing from before"
+        );
         changes.append([change(1, 10), change(7, 11), change(2, 12), change(2, 13)]);
         let first = changes.since(start.position, ME, 2);
         assert_eq!((inodes(&first), first.is_complete), (vec![10, 12], false));
         let second = changes.since(first.position, ME, 2);
         assert_eq!((inodes(&second), second.is_complete), (vec![13], true));
         let third = changes.since(second.position, ME, 2);
-        assert_eq!((inodes(&third), third.position, third.is_reset), (vec![], second.position, false));
+        assert_eq!(
+            (inodes(&third), third.position, third.is_reset),
+            (vec![], second.position, false)
+        );
     }
 
     #[test]
     fn watchers_are_counted_while_they_wait() {
         let changes = Changes::new();
-        let (first, _second) = (changes.newest(), changes.newest());
+        let first = changes.newest();
+        let _second = changes.newest();
         assert_eq!(changes.watchers(), 2);
         drop(first);
         assert_eq!(changes.watchers(), 1);
@@ -181,13 +209,27 @@ mod tests {
         let now = changes.since(start, ME, 10).position;
         assert!(!changes.since(now, ME, 10).is_reset);
         changes.restart();
-        assert!(changes.since(now, ME, 10).is_reset, "what a snapshot brought is not known one by one");
+        assert!(
+            changes.since(now, ME, 10).is_reset,
+            "what a snapshot brought is not known one by one"
+        );
     }
 
     #[test]
     fn a_position_from_the_future_is_not_believed() {
         let changes = Changes::new();
         let now = changes.since(Position::default(), ME, 10).position;
-        assert!(changes.since(Position { number: now.number + 1, ..now }, ME, 10).is_reset);
+        assert!(
+            changes
+                .since(
+                    Position {
+                        number: now.number + 1,
+                        ..now
+                    },
+                    ME,
+                    10
+                )
+                .is_reset
+        );
     }
 }

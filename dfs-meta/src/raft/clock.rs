@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_behind_goes_on_slowly_until_it_has_caught_up() {
-        let (clock, start) = (Clock::default(), Instant::now());
+        let clock = Clock::default();
+        let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         assert_eq!(clock.at(1000 * SECOND, at(0), 0), 1000 * SECOND);
         // The previous leader was 100 s ahead.
@@ -66,29 +67,49 @@ mod tests {
         for passed in [0, 10, 50, 199] {
             let wall = (1000 + i64::try_from(passed).expect("small")) * SECOND;
             let now = clock.at(wall, at(passed), last);
-            assert_eq!(now, 1100 * SECOND + i64::try_from(passed).expect("small") * SECOND / 2);
+            assert_eq!(
+                now,
+                1100 * SECOND + i64::try_from(passed).expect("small") * SECOND / 2
+            );
             last = now;
         }
-        assert_eq!(clock.at(1201 * SECOND, at(201), last), 1201 * SECOND, "from then on it is the wall clock again");
+        assert_eq!(
+            clock.at(1201 * SECOND, at(201), last),
+            1201 * SECOND,
+            "from then on it is the wall clock again"
+        );
         assert_eq!(clock.at(1202 * SECOND, at(202), 0), 1202 * SECOND);
     }
 
     #[test]
     fn a_clock_that_is_behind_goes_on_from_the_last_entry_of_each_leader() {
-        let (clock, start) = (Clock::default(), Instant::now());
+        let clock = Clock::default();
+        let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         assert_eq!(clock.at(1000 * SECOND, at(0), 5000 * SECOND), 5000 * SECOND);
         // Then another node led for 1000 s, with a clock that is right.
         let last = 6000 * SECOND;
         assert_eq!(clock.at(2000 * SECOND, at(1000), last), last);
-        assert_eq!(clock.at(2010 * SECOND, at(1010), last), last + 5 * SECOND, "it does not stand still");
+        assert_eq!(
+            clock.at(2010 * SECOND, at(1010), last),
+            last + 5 * SECOND,
+            "it does not stand still"
+        );
     }
 
     #[test]
     fn it_never_runs_backwards() {
-        let (clock, start) = (Clock::default(), Instant::now());
+        let clock = Clock::default();
+        let start = Instant::now();
         let mut last = 0;
-        for (step, wall) in [(0, 1000), (1, 900), (2, 901), (3, 2000), (4, 100), (5, 5000)] {
+        for (step, wall) in [
+            (0, 1000),
+            (1, 900),
+            (2, 901),
+            (3, 2000),
+            (4, 100),
+            (5, 5000),
+        ] {
             let now = clock.at(wall * SECOND, start + Duration::from_secs(step), last);
             assert!(now >= last, "step {step}");
             last = now;

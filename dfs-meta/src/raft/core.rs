@@ -99,7 +99,10 @@ impl Core {
             // This node believes that it leads, but could not confirm it.
             return RpcError::new(ErrorCode::Unavailable, "the leader is being replaced");
         }
-        let leader = leadership.leader.as_ref().filter(|leader| leader.raft_id != self.settings.me.raft_id);
+        let leader = leadership
+            .leader
+            .as_ref()
+            .filter(|leader| leader.raft_id != self.settings.me.raft_id);
         let mut error = RpcError::from(ErrorCode::NotLeader);
         error.leader = leader.map(|leader| leader.address.clone());
         error
@@ -111,7 +114,10 @@ impl Core {
     /// The answer for the caller if this node may not serve.
     pub(crate) fn serving(&self) -> Result<u64, RpcError> {
         match self.serving_term.load(Ordering::Acquire) {
-            0 if self.leads() => Err(RpcError::new(ErrorCode::Unavailable, "the leader is not ready yet")),
+            0 if self.leads() => Err(RpcError::new(
+                ErrorCode::Unavailable,
+                "the leader is not ready yet",
+            )),
             0 => Err(self.not_leader()),
             term => Ok(term),
         }
@@ -136,7 +142,10 @@ impl Core {
         if let Some(raft) = self.raft.get() {
             let metrics = raft.metrics();
             let metrics = metrics.borrow();
-            let members = metrics.membership_config.nodes().filter(|(id, _)| **id != settings.me.raft_id);
+            let members = metrics
+                .membership_config
+                .nodes()
+                .filter(|(id, _)| **id != settings.me.raft_id);
             all.extend(members.map(|(id, node)| self.peers.member(*id, Some(node)).address));
         }
         all.remove(&settings.me.address);
@@ -145,17 +154,29 @@ impl Core {
 
     /// Whether this node believes that it is the leader, even if it is not ready to serve.
     fn leads(&self) -> bool {
-        self.leadership.borrow().leader.as_ref().is_some_and(|leader| leader.raft_id == self.settings.me.raft_id)
+        self.leadership
+            .borrow()
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader.raft_id == self.settings.me.raft_id)
     }
 
     /// Stops the node, with a message for its administrator.
     pub(crate) fn fail(&self, message: String) {
-        self.fatal.send_if_modified(|fatal| fatal.is_none() && fatal.replace(message).is_none());
+        self.fatal
+            .send_if_modified(|fatal| fatal.is_none() && fatal.replace(message).is_none());
     }
 
     /// The configured members in openraft's form.
     pub(crate) fn initial_members(&self) -> std::collections::BTreeMap<RaftId, MetaNode> {
-        let node = |peer: &super::Member| MetaNode { name: peer.name.clone(), address: peer.address.clone() };
-        self.settings.peers.iter().map(|peer| (peer.raft_id, node(peer))).collect()
+        let node = |peer: &super::Member| MetaNode {
+            name: peer.name.clone(),
+            address: peer.address.clone(),
+        };
+        self.settings
+            .peers
+            .iter()
+            .map(|peer| (peer.raft_id, node(peer)))
+            .collect()
     }
 }

@@ -47,7 +47,9 @@ pub enum DataDirError {
         found: String,
     },
     /// It belongs to another kind of node.
-    #[error("data directory {path} belongs to a {kind} node of dfs: give the metadata node its own --data-dir")]
+    #[error(
+        "data directory {path} belongs to a {kind} node of dfs: give the metadata node its own --data-dir"
+    )]
     OtherKind {
         /// The data directory of this process.
         path: PathBuf,
@@ -195,10 +197,16 @@ impl DataDir {
         let dir = Self::take(path, me)?;
         let identity = dir.identity.lock().clone();
         if identity.removed {
-            return Err(DataDirError::Removed { path: path.to_owned(), name: identity.name });
+            return Err(DataDirError::Removed {
+                path: path.to_owned(),
+                name: identity.name,
+            });
         }
         if !identity.unfinished.is_empty() {
-            return Err(DataDirError::Unfinished { path: path.to_owned(), step: identity.unfinished });
+            return Err(DataDirError::Unfinished {
+                path: path.to_owned(),
+                step: identity.unfinished,
+            });
         }
         Ok(dir)
     }
@@ -207,15 +215,23 @@ impl DataDir {
     pub(crate) fn owner(path: &Path) -> Result<Option<(String, u64)>, DataDirError> {
         let stamp = path.join(IDENTITY);
         match fs::read_to_string(&stamp) {
-            Ok(text) => parse(path, &stamp, &text).map(|identity| Some((identity.name, identity.raft_id))),
+            Ok(text) => {
+                parse(path, &stamp, &text).map(|identity| Some((identity.name, identity.raft_id)))
+            }
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(DataDirError::Io { path: stamp, source }),
+            Err(source) => Err(DataDirError::Io {
+                path: stamp,
+                source,
+            }),
         }
     }
 
     /// Like [`DataDir::open`], but also takes the directory of a removed node or of an interrupted restore or rescue.
     pub(crate) fn take(path: &Path, me: &Member) -> Result<Self, DataDirError> {
-        let io = |source| DataDirError::Io { path: path.to_owned(), source };
+        let io = |source| DataDirError::Io {
+            path: path.to_owned(),
+            source,
+        };
         durable::create_dir_all(path).map_err(io)?;
         // Check the stamp first, to avoid creating a lock file in a foreign directory.
         let stamp = path.join(IDENTITY);
@@ -228,7 +244,9 @@ impl DataDir {
             Err(e) => return Err(io(e)),
         };
         let Some(lock) = durable::lock_dir(path).map_err(io)? else {
-            return Err(DataDirError::Locked { path: path.to_owned() });
+            return Err(DataDirError::Locked {
+                path: path.to_owned(),
+            });
         };
         durable::make_private(path).map_err(io)?;
         let fresh = Identity {
@@ -254,7 +272,11 @@ impl DataDir {
                 theirs_id: me.raft_id,
             });
         }
-        let dir = Self { path: path.to_owned(), identity: Mutex::new(identity), _lock: lock };
+        let dir = Self {
+            path: path.to_owned(),
+            identity: Mutex::new(identity),
+            _lock: lock,
+        };
         if is_new {
             dir.change(|_| {})?;
         }
@@ -308,28 +330,40 @@ impl DataDir {
 
     /// See [`DataDir::vote_silence`]. Blocks on the disk.
     pub(crate) fn set_vote_silence(&self, silence: Duration) -> Result<(), DataDirError> {
-        self.change(|identity| identity.vote_silence_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX))
+        self.change(|identity| {
+            identity.vote_silence_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)
+        })
     }
 
     /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new epoch. Blocks on the
     /// disk.
     pub(crate) fn found_anew(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
         self.change(|identity| {
-            (identity.cluster, identity.epoch) = (cluster.to_string(), epoch);
-            (identity.complete, identity.removed) = (true, false);
+            identity.cluster = cluster.to_string();
+            identity.epoch = epoch;
+            identity.complete = true;
+            identity.removed = false;
             identity.unfinished.clear();
         })
     }
 
     /// The error if the cluster has continued in a later epoch, according to `witness`.
     pub(crate) fn former(&self, theirs: u64, witness: String) -> DataDirError {
-        DataDirError::Former { path: self.path.clone(), ours: self.epoch(), theirs, witness }
+        DataDirError::Former {
+            path: self.path.clone(),
+            ours: self.epoch(),
+            theirs,
+            witness,
+        }
     }
 
     /// The error if the node was removed from the cluster.
     pub(crate) fn removed(&self) -> DataDirError {
         let name = self.identity.lock().name.clone();
-        DataDirError::Removed { path: self.path.clone(), name }
+        DataDirError::Removed {
+            path: self.path.clone(),
+            name,
+        }
     }
 
     /// Records whether the node is a full member. Blocks on the disk.
@@ -338,17 +372,32 @@ impl DataDir {
     }
 
     /// The error if `witness` belongs to another cluster.
-    pub(crate) fn other_cluster(&self, ours: ClusterId, theirs: ClusterId, witness: String) -> DataDirError {
-        DataDirError::OtherCluster { path: self.path.clone(), ours, theirs, witness }
+    pub(crate) fn other_cluster(
+        &self,
+        ours: ClusterId,
+        theirs: ClusterId,
+        witness: String,
+    ) -> DataDirError {
+        DataDirError::OtherCluster {
+            path: self.path.clone(),
+            ours,
+            theirs,
+            witness,
+        }
     }
 
     fn change(&self, f: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
         let stamp = self.path.join(IDENTITY);
         let mut identity = self.identity.lock();
         f(&mut identity);
-        let text = toml::to_string(&*identity)
-            .map_err(|e| DataDirError::Damaged { path: stamp.clone(), reason: e.to_string() })?;
-        durable::write_file(&stamp, text.as_bytes()).map_err(|source| DataDirError::Io { path: stamp, source })
+        let text = toml::to_string(&*identity).map_err(|e| DataDirError::Damaged {
+            path: stamp.clone(),
+            reason: e.to_string(),
+        })?;
+        durable::write_file(&stamp, text.as_bytes()).map_err(|source| DataDirError::Io {
+            path: stamp,
+            source,
+        })
     }
 }
 
@@ -359,29 +408,51 @@ fn parse(path: &Path, stamp: &Path, text: &str) -> Result<Identity, DataDirError
         kind: String,
         format: u32,
     }
-    let damaged = |e: toml::de::Error| DataDirError::Damaged { path: stamp.to_owned(), reason: e.message().to_owned() };
+    let damaged = |e: toml::de::Error| DataDirError::Damaged {
+        path: stamp.to_owned(),
+        reason: e.message().to_owned(),
+    };
     let Kind { kind, format } = toml::from_str(text).map_err(damaged)?;
     if kind != KIND {
-        return Err(DataDirError::OtherKind { path: path.to_owned(), kind });
+        return Err(DataDirError::OtherKind {
+            path: path.to_owned(),
+            kind,
+        });
     }
     if format != FORMAT {
-        return Err(DataDirError::Format { path: path.to_owned(), format });
+        return Err(DataDirError::Format {
+            path: path.to_owned(),
+            format,
+        });
     }
     let identity: Identity = toml::from_str(text).map_err(damaged)?;
     if !identity.cluster.is_empty()
         && let Err(e) = identity.cluster.parse::<ClusterId>()
     {
-        return Err(DataDirError::Damaged { path: stamp.to_owned(), reason: e.to_string() });
+        return Err(DataDirError::Damaged {
+            path: stamp.to_owned(),
+            reason: e.to_string(),
+        });
     }
     Ok(identity)
 }
 
 fn check_empty(path: &Path) -> Result<(), DataDirError> {
-    let io = |source| DataDirError::Io { path: path.to_owned(), source };
+    let io = |source| DataDirError::Io {
+        path: path.to_owned(),
+        source,
+    };
     for entry in fs::read_dir(path).map_err(io)? {
-        let found = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
+        let found = entry
+            .map_err(io)?
+            .file_name()
+            .to_string_lossy()
+            .into_owned();
         if !HARMLESS_FILES.contains(&found.as_str()) {
-            return Err(DataDirError::Foreign { path: path.to_owned(), found });
+            return Err(DataDirError::Foreign {
+                path: path.to_owned(),
+                found,
+            });
         }
     }
     Ok(())
@@ -392,7 +463,11 @@ mod tests {
     use super::*;
 
     fn me(name: &str) -> Member {
-        Member { raft_id: 1, name: name.into(), address: "127.0.0.1:1".into() }
+        Member {
+            raft_id: 1,
+            name: name.into(),
+            address: "127.0.0.1:1".into(),
+        }
     }
 
     #[test]
@@ -400,15 +475,24 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let path = tmp.path().join("a/b");
         let dir = DataDir::open(&path, &me("meta-1")).unwrap();
-        assert!(matches!(DataDir::open(&path, &me("meta-1")), Err(DataDirError::Locked { .. })));
+        assert!(matches!(
+            DataDir::open(&path, &me("meta-1")),
+            Err(DataDirError::Locked { .. })
+        ));
         let cluster = ClusterId::random();
         dir.set_cluster(cluster, 7).unwrap();
         dir.set_complete(true).unwrap();
         drop(dir);
         let dir = DataDir::open(&path, &me("meta-1")).unwrap();
-        assert_eq!((dir.cluster(), dir.is_complete(), dir.epoch()), (Some(cluster), true, 7));
+        assert_eq!(
+            (dir.cluster(), dir.is_complete(), dir.epoch()),
+            (Some(cluster), true, 7)
+        );
         drop(dir);
-        assert!(matches!(DataDir::open(&path, &me("meta-2")), Err(DataDirError::OtherNode { .. })));
+        assert!(matches!(
+            DataDir::open(&path, &me("meta-2")),
+            Err(DataDirError::OtherNode { .. })
+        ));
     }
 
     #[test]
@@ -418,31 +502,54 @@ mod tests {
         dir.set_unfinished("restore").unwrap();
         drop(dir);
         let error = DataDir::open(tmp.path(), &me("meta-1")).unwrap_err();
-        assert!(matches!(&error, DataDirError::Unfinished { step, .. } if step == "restore"), "{error}");
+        assert!(
+            matches!(&error, DataDirError::Unfinished { step, .. } if step == "restore"),
+            "{error}"
+        );
         let dir = DataDir::take(tmp.path(), &me("meta-1")).unwrap();
         dir.found_anew(ClusterId::random(), 3).unwrap();
         drop(dir);
         let dir = DataDir::open(tmp.path(), &me("meta-1")).unwrap();
         dir.set_removed().unwrap();
         drop(dir);
-        let error = DataDir::open(tmp.path(), &me("meta-1")).unwrap_err().to_string();
-        assert!(error.contains("removed") && error.contains("--join"), "{error}");
+        let error = DataDir::open(tmp.path(), &me("meta-1"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("removed") && error.contains("--join"),
+            "{error}"
+        );
     }
 
     #[test]
     fn directories_of_others_are_refused() {
         let tmp = tempfile::tempdir().unwrap();
         fs::write(tmp.path().join("thesis.tex"), "x").unwrap();
-        assert!(matches!(DataDir::open(tmp.path(), &me("meta-1")), Err(DataDirError::Foreign { .. })));
-        assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1, "nothing was left behind");
+        assert!(matches!(
+            DataDir::open(tmp.path(), &me("meta-1")),
+            Err(DataDirError::Foreign { .. })
+        ));
+        assert_eq!(
+            fs::read_dir(tmp.path()).unwrap().count(),
+            1,
+            "nothing was left behind"
+        );
         for (text, want) in [
-            ("kind = \"storage\"\nformat = 1\nuuid = \"\"", "storage node"),
+            (
+                "kind = \"storage\"\nformat = 1\nuuid = \"\"",
+                "storage node",
+            ),
             ("kind = \"metadata\"\nformat = 9", "another version"),
             ("kind = 7", "damaged"),
-            ("kind = \"metadata\"\nformat = 2\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"", "damaged"),
+            (
+                "kind = \"metadata\"\nformat = 2\nname = \"meta-1\"\nraft_id = 1\ncluster = \"zz\"",
+                "damaged",
+            ),
         ] {
             fs::write(tmp.path().join(IDENTITY), text).unwrap();
-            let error = DataDir::open(tmp.path(), &me("meta-1")).unwrap_err().to_string();
+            let error = DataDir::open(tmp.path(), &me("meta-1"))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(want), "{error}");
         }
     }

@@ -123,7 +123,11 @@ impl Handle {
         if !core.lease.holds() {
             core.lease.renew(core).await?;
         }
-        if core.serving()? == term { Ok(result) } else { Err(core.not_leader()) }
+        if core.serving()? == term {
+            Ok(result)
+        } else {
+            Err(core.not_leader())
+        }
     }
 
     /// Like [`Handle::read`], but for an `f` that takes long: it runs on a blocking thread with a clone of the state.
@@ -154,7 +158,10 @@ impl Handle {
     #[cfg(test)]
     pub(crate) fn set_clock_ahead(&self, by: Duration) {
         let by_ns = i64::try_from(by.as_nanos()).expect("not that long");
-        self.core.clock.ahead_ns.fetch_add(by_ns, std::sync::atomic::Ordering::SeqCst);
+        self.core
+            .clock
+            .ahead_ns
+            .fetch_add(by_ns, std::sync::atomic::Ordering::SeqCst);
     }
 
     /// Time of the last batch of commands that this node has applied, in nanoseconds since the Unix epoch.
@@ -213,7 +220,9 @@ impl Handle {
             rules_max: core.settings.rules,
             ..Status::default()
         };
-        let Some(raft) = core.raft.get() else { return status };
+        let Some(raft) = core.raft.get() else {
+            return status;
+        };
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
         status.term = metrics.current_term;
@@ -254,14 +263,20 @@ impl Handle {
     #[must_use]
     pub fn members(&self) -> Vec<MemberStatus> {
         let core = &self.core;
-        let Some(raft) = core.raft.get() else { return Vec::new() };
+        let Some(raft) = core.raft.get() else {
+            return Vec::new();
+        };
         let metrics = raft.metrics().borrow().clone();
         let me = core.settings.me.raft_id;
         let last = metrics.last_log_index.unwrap_or(0);
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
         let describe = |(id, node): (&RaftId, &MetaNode)| {
-            let progress = metrics.replication.as_ref().and_then(|progress| progress.get(id).copied()).flatten();
+            let progress = metrics
+                .replication
+                .as_ref()
+                .and_then(|progress| progress.get(id).copied())
+                .flatten();
             let matched_index = if *id == me { last } else { index(progress) };
             let silent = core.peers.silent(*id);
             MemberStatus {
@@ -269,8 +284,13 @@ impl Handle {
                 leader: metrics.current_leader == Some(*id),
                 voter: voters.contains(id),
                 matched_index,
-                lag: if metrics.replication.is_some() { last.saturating_sub(matched_index) } else { 0 },
-                reachable: *id == me || silent.is_some_and(|silent| silent < core.settings.election_max),
+                lag: if metrics.replication.is_some() {
+                    last.saturating_sub(matched_index)
+                } else {
+                    0
+                },
+                reachable: *id == me
+                    || silent.is_some_and(|silent| silent < core.settings.election_max),
             }
         };
         membership.nodes().map(describe).collect()
@@ -293,7 +313,11 @@ impl Handle {
     /// The node is starting or has stopped.
     pub async fn write_snapshot(&self) -> Result<u64, RpcError> {
         let unavailable = |why| RpcError::new(ErrorCode::Unavailable, why);
-        let raft = self.core.raft.get().ok_or_else(|| unavailable("the node is starting"))?;
+        let raft = self
+            .core
+            .raft
+            .get()
+            .ok_or_else(|| unavailable("the node is starting"))?;
         let mut metrics = raft.metrics();
         let before = index(metrics.borrow().snapshot);
         if before >= index(self.core.replica.applied()) {
@@ -301,14 +325,20 @@ impl Handle {
         }
         self.trigger_snapshot().await?;
         let written = metrics.wait_for(|now| index(now.snapshot) > before).await;
-        written.map(|now| index(now.snapshot)).map_err(|_| unavailable("the node has stopped"))
+        written
+            .map(|now| index(now.snapshot))
+            .map_err(|_| unavailable("the node has stopped"))
     }
 
     /// The current state of this node, with index and term of the last entry in it. Takes constant time.
     #[must_use]
     pub fn freeze(&self) -> (State, u64, u64) {
         let (state, applied) = self.core.replica.freeze();
-        (state, index(applied), applied.map_or(0, |id| id.leader_id.term))
+        (
+            state,
+            index(applied),
+            applied.map_or(0, |id| id.leader_id.term),
+        )
     }
 
     /// Makes a waiting node a member, see the module `members`.
@@ -341,33 +371,46 @@ impl Handle {
     pub async fn hand_over(&self, to: Option<&str>) -> Result<(String, Duration), RpcError> {
         self.core.serving()?;
         let members = self.members();
-        let find =
-            |name: &str| members.iter().find(|found| found.member.name == name).map(|found| found.member.raft_id);
+        let find = |name: &str| {
+            members
+                .iter()
+                .find(|found| found.member.name == name)
+                .map(|found| found.member.raft_id)
+        };
         let heir = to.map(|name| {
             let unknown = || RpcError::new(ErrorCode::NotFound, format!("{name} is not a member"));
             find(name).ok_or_else(unknown)
         });
         let (id, pause) = handover::hand_over(&self.core, heir.transpose()?).await?;
         let name = members.into_iter().find(|found| found.member.raft_id == id);
-        Ok((name.map(|found| found.member.name).unwrap_or_default(), pause))
+        Ok((
+            name.map(|found| found.member.name).unwrap_or_default(),
+            pause,
+        ))
     }
 
     /// Addresses of all voters, for clients and storage nodes.
     #[must_use]
     pub fn voter_addresses(&self) -> Vec<String> {
         let core = &self.core;
-        let Some(raft) = core.raft.get() else { return Vec::new() };
+        let Some(raft) = core.raft.get() else {
+            return Vec::new();
+        };
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
-        let voters = membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?)));
+        let voters = membership
+            .voter_ids()
+            .filter_map(|id| Some((id, membership.get_node(&id)?)));
         let me = &core.settings.me;
         voters
-            .map(
-                |(id, node)| {
-                    if id == me.raft_id { me.address.clone() } else { core.peers.member(id, Some(node)).address }
-                },
-            )
+            .map(|(id, node)| {
+                if id == me.raft_id {
+                    me.address.clone()
+                } else {
+                    core.peers.member(id, Some(node)).address
+                }
+            })
             .collect()
     }
 

@@ -51,25 +51,46 @@ const HEIR_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Hands the leadership to `heir`, or to the voter that has most of the log. Returns the id of the new leader and for
 /// how long nothing was served.
-pub(crate) async fn hand_over(core: &Arc<Core>, heir: Option<RaftId>) -> Result<(RaftId, Duration), RpcError> {
-    let _change = core.changing.try_lock().map_err(|_| unavailable("the membership is being changed"))?;
+pub(crate) async fn hand_over(
+    core: &Arc<Core>,
+    heir: Option<RaftId>,
+) -> Result<(RaftId, Duration), RpcError> {
+    let _change = core
+        .changing
+        .try_lock()
+        .map_err(|_| unavailable("the membership is being changed"))?;
     let (mut vote, membership) = lease::leading(core).ok_or_else(|| core.not_leader())?;
     let me = core.settings.me.raft_id;
-    let reachable = |id: RaftId| core.peers.silent(id).is_some_and(|silent| silent < core.settings.vote_silence());
+    let reachable = |id: RaftId| {
+        core.peers
+            .silent(id)
+            .is_some_and(|silent| silent < core.settings.vote_silence())
+    };
     let voters = || membership.voter_ids().filter(|id| *id != me);
     let silence_max = HEIR_SILENCE_MAX.max(core.settings.election_max);
     let heirs = match heir {
         Some(id) if id == me => return Ok((me, Duration::ZERO)),
         Some(id) if !voters().any(|voter| voter == id) => {
-            return Err(RpcError::new(ErrorCode::InvalidArgument, "only a member that votes can lead"));
+            return Err(RpcError::new(
+                ErrorCode::InvalidArgument,
+                "only a member that votes can lead",
+            ));
         }
         // If the node was just started or was unreachable for a moment, the caller should try again. If it hangs or is
         // gone, that would be useless.
-        Some(id) if core.peers.silent(id).is_some_and(|silent| silent > silence_max) => {
-            let why = "the node that should lead does not answer; `dfsctl meta status` shows who does";
+        Some(id)
+            if core
+                .peers
+                .silent(id)
+                .is_some_and(|silent| silent > silence_max) =>
+        {
+            let why =
+                "the node that should lead does not answer; `dfsctl meta status` shows who does";
             return Err(RpcError::new(ErrorCode::NotPermitted, why));
         }
-        Some(id) if !reachable(id) => return Err(unavailable("the node that should lead does not answer")),
+        Some(id) if !reachable(id) => {
+            return Err(unavailable("the node that should lead does not answer"));
+        }
         Some(id) => vec![id],
         None => {
             let mut all: Vec<_> = voters().filter(|id| reachable(*id)).collect();
@@ -81,7 +102,11 @@ pub(crate) async fn hand_over(core: &Arc<Core>, heir: Option<RaftId>) -> Result<
     let begun = Instant::now();
     let mut done = Err(unavailable("no other metadata node that votes answers"));
     for heir in heirs {
-        let node = membership.membership().get_node(&heir).cloned().unwrap_or_default();
+        let node = membership
+            .membership()
+            .get_node(&heir)
+            .cloned()
+            .unwrap_or_default();
         tracing::info!(to = node.name, "handing the leadership over");
         match give(core, vote, heir, &node).await {
             Ok(()) => {
@@ -121,24 +146,41 @@ impl Drop for Waiting<'_> {
 }
 
 async fn give(core: &Arc<Core>, vote: Vote, heir: RaftId, node: &MetaNode) -> Result<(), RpcError> {
-    let Some(raft) = core.raft.get() else { return Err(unavailable("the node is starting")) };
+    let Some(raft) = core.raft.get() else {
+        return Err(unavailable("the node is starting"));
+    };
     let quiet = |metrics: &RaftMetrics<RaftId, MetaNode>| {
         let last = metrics.last_log_index.unwrap_or(0);
         let applied = metrics.last_applied.map_or(0, |id| id.index);
-        let has = metrics.replication.as_ref().and_then(|progress| progress.get(&heir).copied()).flatten();
+        let has = metrics
+            .replication
+            .as_ref()
+            .and_then(|progress| progress.get(&heir).copied())
+            .flatten();
         applied >= last && has.is_some_and(|has| has.index >= last)
     };
-    let waited = raft.wait(Some(DRAIN_TIMEOUT)).metrics(quiet, "the heir has the whole log").await;
+    let waited = raft
+        .wait(Some(DRAIN_TIMEOUT))
+        .metrics(quiet, "the heir has the whole log")
+        .await;
     waited.map_err(|_| unavailable(&format!("{} does not keep up with the log", node.name)))?;
     core.lease.give_up(vote.leader_id.term).await;
     let peer = core.peers.get(heir, node);
     network::exchange::<_, ()>(&peer, Call::TakeOver, &vote, ELECTION_TIMEOUT).await?;
     let gone = |metrics: &RaftMetrics<RaftId, MetaNode>| metrics.current_leader == Some(heir);
-    let seen = raft.wait(Some(ELECTION_TIMEOUT)).metrics(gone, "the heir leads").await;
-    seen.map(drop).map_err(|_| unavailable(&format!("{} was not elected", node.name)))?;
+    let seen = raft
+        .wait(Some(ELECTION_TIMEOUT))
+        .metrics(gone, "the heir leads")
+        .await;
+    seen.map(drop)
+        .map_err(|_| unavailable(&format!("{} was not elected", node.name)))?;
     // The rest of the process must know the new leader before waiting calls are answered.
     let mut leadership = core.leadership.subscribe();
-    let known = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|leader| leader.raft_id == heir));
+    let known = leadership.wait_for(|now| {
+        now.leader
+            .as_ref()
+            .is_some_and(|leader| leader.raft_id == heir)
+    });
     drop(tokio::time::timeout(ELECTION_TIMEOUT, known).await);
     Ok(())
 }
@@ -150,31 +192,57 @@ pub(crate) async fn stand(core: &Core, raft: &Raft, vote: Vote) -> Result<(), Rp
     if current != vote {
         // The asking node does not lead any more, or not in that term. It will notice this itself, and the handover can
         // be requested again.
-        return Err(unavailable(&format!("the vote here is {current}, asked was {vote}")));
+        return Err(unavailable(&format!(
+            "the vote here is {current}, asked was {vote}"
+        )));
     }
-    core.stands_in.store(vote.leader_id.term + 1, Ordering::Release);
+    core.stands_in
+        .store(vote.leader_id.term + 1, Ordering::Release);
     crash::point(Point::HeirAsked);
-    raft.trigger().elect().await.map_err(|e| unavailable(&e.to_string()))?;
+    raft.trigger()
+        .elect()
+        .await
+        .map_err(|e| unavailable(&e.to_string()))?;
     let leads = |metrics: &RaftMetrics<RaftId, MetaNode>| metrics.current_leader == Some(me);
-    let elected = raft.wait(Some(ELECTION_TIMEOUT)).metrics(leads, "elected").await;
+    let elected = raft
+        .wait(Some(ELECTION_TIMEOUT))
+        .metrics(leads, "elected")
+        .await;
     elected.map(drop).map_err(|_| unavailable("not elected"))
 }
 
 /// Step 6: adopts the vote of a candidate, so that the following request is judged only by its log.
 pub(crate) async fn let_go(raft: &Raft, vote: Vote) -> Result<(), RpcError> {
     if vote.committed {
-        return Err(RpcError::new(ErrorCode::InvalidArgument, "a candidate's vote is not committed"));
+        return Err(RpcError::new(
+            ErrorCode::InvalidArgument,
+            "a candidate's vote is not committed",
+        ));
     }
-    let promise = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
+    let promise = AppendEntriesRequest::<TypeConfig> {
+        vote,
+        prev_log_id: None,
+        entries: vec![],
+        leader_commit: None,
+    };
     // If this node has a higher vote, the answer to the vote request says so.
-    raft.append_entries(promise).await.map(drop).map_err(|e| unavailable(&e.to_string()))
+    raft.append_entries(promise)
+        .await
+        .map(drop)
+        .map_err(|e| unavailable(&e.to_string()))
 }
 
 /// Last entry that `id` has, as far as the leader knows.
 pub(crate) fn matched(core: &Core, id: RaftId) -> Option<u64> {
     let metrics = core.raft.get()?.metrics();
     let metrics = metrics.borrow();
-    metrics.replication.as_ref()?.get(&id).copied().flatten().map(|log_id| log_id.index)
+    metrics
+        .replication
+        .as_ref()?
+        .get(&id)
+        .copied()
+        .flatten()
+        .map(|log_id| log_id.index)
 }
 
 fn unavailable(why: &str) -> RpcError {

@@ -36,7 +36,8 @@ const CHECK_INTERVAL_LED: Duration = Duration::from_secs(30);
 /// Stops this node if its data directory belongs to another cluster than its peers, or if it was removed.
 pub(crate) async fn watch(core: Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
-    let (mut heard, mut strangers) = (HashSet::new(), HashSet::new());
+    let mut heard = HashSet::new();
+    let mut strangers = HashSet::new();
     loop {
         if *core.phase.borrow() == Phase::Member {
             match look(&core, &mut strangers).await {
@@ -46,7 +47,11 @@ pub(crate) async fn watch(core: Arc<Core>) {
         }
         let others = core.addresses().len();
         let is_led = leadership.borrow_and_update().leader.is_some();
-        let pause = if is_led && heard.len() >= others { CHECK_INTERVAL_LED } else { CHECK_INTERVAL };
+        let pause = if is_led && heard.len() >= others {
+            CHECK_INTERVAL_LED
+        } else {
+            CHECK_INTERVAL
+        };
         tokio::select! {
             () = core.cancel.cancelled() => return,
             () = core.look.notified() => {}
@@ -58,11 +63,19 @@ pub(crate) async fn watch(core: Arc<Core>) {
 
 /// Asks all known nodes about themselves and this one. Returns who has answered, or why this node must stop. Configured
 /// peers that belong to another cluster are reported once and added to `strangers`.
-pub(super) async fn look(core: &Arc<Core>, strangers: &mut HashSet<String>) -> Result<Vec<RaftId>, String> {
-    let Some(ours) = core.cluster.get().copied() else { return Ok(Vec::new()) };
+pub(super) async fn look(
+    core: &Arc<Core>,
+    strangers: &mut HashSet<String>,
+) -> Result<Vec<RaftId>, String> {
+    let Some(ours) = core.cluster.get().copied() else {
+        return Ok(Vec::new());
+    };
     let answers = hello_all(core).await;
     check_clusters(core, ours, &answers, strangers)?;
-    for (address, answer) in answers.iter().filter(|(_, answer)| cluster_of(answer) == Some(ours)) {
+    for (address, answer) in answers
+        .iter()
+        .filter(|(_, answer)| cluster_of(answer) == Some(ours))
+    {
         judge(core, address, answer).await?;
     }
     Ok(answers.iter().map(|(_, answer)| answer.raft_id).collect())
@@ -85,10 +98,19 @@ fn check_clusters(
 ) -> Result<(), String> {
     let Settings { me, peers, .. } = &core.settings;
     // The address of a former member may have a new owner.
-    let is_peer = |address: &str, id| peers.iter().any(|peer| peer.address == address && peer.raft_id == id);
+    let is_peer = |address: &str, id| {
+        peers
+            .iter()
+            .any(|peer| peer.address == address && peer.raft_id == id)
+    };
     let mut others = Vec::new();
-    for (address, answer) in answers.iter().filter(|(address, answer)| is_peer(address, answer.raft_id)) {
-        let Some(theirs) = cluster_of(answer).filter(|theirs| *theirs != ours) else { continue };
+    for (address, answer) in answers
+        .iter()
+        .filter(|(address, answer)| is_peer(address, answer.raft_id))
+    {
+        let Some(theirs) = cluster_of(answer).filter(|theirs| *theirs != ours) else {
+            continue;
+        };
         if strangers.insert(address.clone()) {
             tracing::error!(
                 peer = answer.name,
@@ -100,7 +122,10 @@ fn check_clusters(
         }
         others.push((theirs, format!("{} at {address}", answer.name)));
     }
-    let is_known = recorded(core) == me.address && answers.iter().any(|(_, answer)| cluster_of(answer) == Some(ours));
+    let is_known = recorded(core) == me.address
+        && answers
+            .iter()
+            .any(|(_, answer)| cluster_of(answer) == Some(ours));
     match others.pop() {
         Some((theirs, witness)) if others.len() + 1 > peers.len() / 2 && !is_known => {
             Err(core.dir.other_cluster(ours, theirs, witness).to_string())
@@ -114,17 +139,25 @@ async fn judge(core: &Arc<Core>, address: &str, answer: &HelloResponse) -> Resul
     let witness = || format!("{} at {address}", answer.name);
     let epoch = core.cluster.epoch();
     if answer.epoch != epoch {
-        return if answer.epoch > epoch { Err(core.dir.former(answer.epoch, witness()).to_string()) } else { Ok(()) };
+        return if answer.epoch > epoch {
+            Err(core.dir.former(answer.epoch, witness()).to_string())
+        } else {
+            Ok(())
+        };
     }
     rules::check_peer(core, answer).map_err(|error| error.to_string())?;
     if answer.leading && !answer.listed {
         crash::point(Point::RemovalHeard);
-        stamp(core, |dir| dir.set_removed()).await.map_err(|error| error.to_string())?;
+        stamp(core, |dir| dir.set_removed())
+            .await
+            .map_err(|error| error.to_string())?;
         return Err(core.dir.removed().to_string());
     }
     if answer.leading && !answer.rival.is_empty() {
         // Otherwise it would be started again and again, until the other process is down for a moment.
-        stamp(core, |dir| dir.set_removed()).await.map_err(|error| error.to_string())?;
+        stamp(core, |dir| dir.set_removed())
+            .await
+            .map_err(|error| error.to_string())?;
         return Err(format!(
             "another process is {} already, at {}: there may be only one. If that one has replaced this one, the data in {} is out of date: move it away. To add this machine as one more member, start it with another --name and --join",
             core.settings.me.name,
@@ -132,11 +165,23 @@ async fn judge(core: &Arc<Core>, address: &str, answer: &HelloResponse) -> Resul
             core.settings.data_dir.display()
         ));
     }
-    let Some(raft) = core.raft.get() else { return Ok(()) };
-    let node = raft.metrics().borrow().membership_config.membership().get_node(&answer.raft_id).cloned();
+    let Some(raft) = core.raft.get() else {
+        return Ok(());
+    };
+    let node = raft
+        .metrics()
+        .borrow()
+        .membership_config
+        .membership()
+        .get_node(&answer.raft_id)
+        .cloned();
     let is_other = answer.raft_id != core.settings.me.raft_id;
     if let Some(node) = node.filter(|node| is_other && node.name == answer.name && answer.ready) {
-        let claim = Claim { process: answer.process, address, recorded: &answer.recorded };
+        let claim = Claim {
+            process: answer.process,
+            address,
+            recorded: &answer.recorded,
+        };
         recognize(core, answer.raft_id, &node, claim).await;
     }
     Ok(())
@@ -159,8 +204,17 @@ pub(super) struct Claim<'a> {
 /// back with its old data. Two processes with one vote could make contradictory promises. So the process is only
 /// accepted if it knows the member's address in the membership, and if no other process answers there. If one does, its
 /// address is returned.
-pub(super) async fn recognize(core: &Core, id: RaftId, node: &MetaNode, claim: Claim<'_>) -> Option<String> {
-    let Claim { process, address, recorded } = claim;
+pub(super) async fn recognize(
+    core: &Core,
+    id: RaftId,
+    node: &MetaNode,
+    claim: Claim<'_>,
+) -> Option<String> {
+    let Claim {
+        process,
+        address,
+        recorded,
+    } = claim;
     if node.address == address {
         core.peers.found(id, node, address);
         return None;
@@ -169,9 +223,21 @@ pub(super) async fn recognize(core: &Core, id: RaftId, node: &MetaNode, claim: C
         return None; // it is starting and will report its address soon
     }
     // Not established, so that the asked node does not look for rivals in turn.
-    let question = || HelloRequest { established: false, ..hello(core) };
-    let answer = core.peers.at(&node.address).hello(question(), RIVAL_TIMEOUT).await.ok();
-    let ours = core.cluster.get().map(|id| id.as_bytes().to_vec()).unwrap_or_default();
+    let question = || HelloRequest {
+        established: false,
+        ..hello(core)
+    };
+    let answer = core
+        .peers
+        .at(&node.address)
+        .hello(question(), RIVAL_TIMEOUT)
+        .await
+        .ok();
+    let ours = core
+        .cluster
+        .get()
+        .map(|id| id.as_bytes().to_vec())
+        .unwrap_or_default();
     let has_rival = answer.is_some_and(|answer| {
         let is_other = answer.process != process && answer.initialized;
         let is_ours = answer.cluster_id == ours && answer.epoch == core.cluster.epoch();
@@ -179,7 +245,11 @@ pub(super) async fn recognize(core: &Core, id: RaftId, node: &MetaNode, claim: C
     });
     if !has_rival && recorded == node.address {
         // Check the new address: one that others cannot use would shut out the member.
-        let answer = core.peers.at(address).hello(question(), RIVAL_TIMEOUT).await;
+        let answer = core
+            .peers
+            .at(address)
+            .hello(question(), RIVAL_TIMEOUT)
+            .await;
         if answer.is_ok_and(|answer| answer.process == process) {
             core.peers.found(id, node, address);
         }

@@ -76,7 +76,11 @@ impl Lease {
 
     /// Whether the lease held within the last `grace`.
     pub(crate) fn held_within(&self, grace: Duration) -> bool {
-        boot_now_ns() < self.confirmed_ns.load(Ordering::Acquire).saturating_add(nanos(grace))
+        boot_now_ns()
+            < self
+                .confirmed_ns
+                .load(Ordering::Acquire)
+                .saturating_add(nanos(grace))
     }
 
     /// Makes a round, or uses one that another caller started after this call.
@@ -114,7 +118,9 @@ fn nanos(duration: Duration) -> u64 {
 /// Asks all voters whether they still follow this leader. As soon as a majority has confirmed it, returns the term, and
 /// how long at least each node in that majority will vote for no other one.
 async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
-    let Some((vote, membership)) = leading(core) else { return Err(core.not_leader()) };
+    let Some((vote, membership)) = leading(core) else {
+        return Err(core.not_leader());
+    };
     let term = vote.leader_id.term;
     let mut silence = core.settings.vote_silence();
     let timeout = Settings::lease(silence);
@@ -124,9 +130,15 @@ async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
         return Ok((term, silence));
     }
     if disk_hangs(core) {
-        return Err(RpcError::new(ErrorCode::Unavailable, "the disk of the leader's log does not answer"));
+        return Err(RpcError::new(
+            ErrorCode::Unavailable,
+            "the disk of the leader's log does not answer",
+        ));
     }
-    let others = membership.membership().nodes().filter(|(id, _)| **id != core.settings.me.raft_id);
+    let others = membership
+        .membership()
+        .nodes()
+        .filter(|(id, _)| **id != core.settings.me.raft_id);
     for (id, node) in others.filter(|(id, _)| membership.voter_ids().any(|voter| voter == **id)) {
         let (id, peer, answers) = (*id, core.peers.get(*id, node), answers.clone());
         // The round ends with the majority. The remaining calls continue for a moment, to find out whether these peers
@@ -155,7 +167,10 @@ async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
                 return Ok((term, silence));
             }
         }
-        Err(RpcError::new(ErrorCode::Unavailable, "no majority of the metadata nodes answers"))
+        Err(RpcError::new(
+            ErrorCode::Unavailable,
+            "no majority of the metadata nodes answers",
+        ))
     };
     quorum.await
 }
@@ -169,20 +184,31 @@ pub(super) fn disk_hangs(core: &Core) -> bool {
 pub(crate) fn leading(core: &Core) -> Option<(Vote, StoredMembership)> {
     let metrics = core.raft.get()?.metrics();
     let metrics = metrics.borrow();
-    let mine = metrics.vote.committed && metrics.vote.leader_id.voted_for() == Some(core.settings.me.raft_id);
-    (metrics.state == ServerState::Leader && mine).then(|| (metrics.vote, (*metrics.membership_config).clone()))
+    let mine = metrics.vote.committed
+        && metrics.vote.leader_id.voted_for() == Some(core.settings.me.raft_id);
+    (metrics.state == ServerState::Leader && mine)
+        .then(|| (metrics.vote, (*metrics.membership_config).clone()))
 }
 
 /// Whether `granted` is a majority of every configuration in force.
 pub(crate) fn is_quorum(membership: &StoredMembership, granted: &[RaftId]) -> bool {
     let configs = membership.membership().get_joint_config();
-    configs.iter().all(|voters| voters.iter().filter(|id| granted.contains(id)).count() > voters.len() / 2)
+    configs
+        .iter()
+        .all(|voters| voters.iter().filter(|id| granted.contains(id)).count() > voters.len() / 2)
 }
 
 /// Whether other voters answer, but too few. Not judged by the last round, during which one may have returned.
 fn is_followed_by_minority(core: &Core, membership: &StoredMembership) -> bool {
-    let answers = |id| core.peers.silent(id).is_some_and(|silent| silent < core.settings.vote_silence());
-    let heard: Vec<_> = membership.voter_ids().filter(|id| *id == core.settings.me.raft_id || answers(*id)).collect();
+    let answers = |id| {
+        core.peers
+            .silent(id)
+            .is_some_and(|silent| silent < core.settings.vote_silence())
+    };
+    let heard: Vec<_> = membership
+        .voter_ids()
+        .filter(|id| *id == core.settings.me.raft_id || answers(*id))
+        .collect();
     heard.len() > 1 && !is_quorum(membership, &heard)
 }
 
@@ -204,7 +230,8 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
     let mut ticks = tokio::time::interval(core.settings.heartbeat);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut changes = core.leadership.subscribe();
-    let (mut hung, mut last) = (false, Instant::now());
+    let mut hung = false;
+    let mut last = Instant::now();
     let mut unconfirmed: Option<Instant> = None;
     loop {
         tokio::select! {
@@ -213,7 +240,9 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
             // A new leader cannot serve before a majority has confirmed it.
             Ok(()) = changes.changed() => {}
         }
-        if std::mem::replace(&mut last, Instant::now()).elapsed() > core.settings.disk_patience() / 2 {
+        if std::mem::replace(&mut last, Instant::now()).elapsed()
+            > core.settings.disk_patience() / 2
+        {
             core.log.excuse_silence();
         }
         if disk_hangs(&core) != hung {
@@ -228,7 +257,8 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
         match leading(&core) {
             Some((vote, membership)) if core.lease.renew(&core).await.is_err() => {
                 // The lease expires by itself.
-                let is_due = unconfirmed.get_or_insert_with(Instant::now).elapsed() > core.settings.election_max;
+                let is_due = unconfirmed.get_or_insert_with(Instant::now).elapsed()
+                    > core.settings.election_max;
                 if is_due && is_followed_by_minority(&core, &membership) && !disk_hangs(&core) {
                     unconfirmed = None;
                     resign(&core, vote).await;
@@ -237,6 +267,7 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
             _ => unconfirmed = None,
         }
         let confirmed = core.lease.held_within(core.settings.election_max);
-        core.confirmed.send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
+        core.confirmed
+            .send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
     }
 }

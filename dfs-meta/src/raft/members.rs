@@ -85,19 +85,39 @@ impl Now {
     fn of(core: &Core) -> Result<Self, RpcError> {
         let (_, membership) = lease::leading(core).ok_or_else(|| core.not_leader())?;
         let voters = membership.voter_ids().collect();
-        Ok(Self { voters, nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect() })
+        Ok(Self {
+            voters,
+            nodes: membership
+                .nodes()
+                .map(|(id, node)| (*id, node.clone()))
+                .collect(),
+        })
     }
 
     fn named(&self, name: &str) -> Result<RaftId, RpcError> {
-        let found = self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, _)| *id);
+        let found = self
+            .nodes
+            .iter()
+            .find(|(_, node)| node.name == name)
+            .map(|(id, _)| *id);
         found.ok_or_else(|| {
             let names: Vec<_> = self.nodes.values().map(|node| node.name.as_str()).collect();
-            refused(ErrorCode::NotFound, format!("{name} is not a member; the members are {}", names.join(", ")))
+            refused(
+                ErrorCode::NotFound,
+                format!(
+                    "{name} is not a member; the members are {}",
+                    names.join(", ")
+                ),
+            )
         })
     }
 
     fn names(&self, ids: &BTreeSet<RaftId>) -> String {
-        let name = |id: &RaftId| self.nodes.get(id).map_or_else(|| format!("#{id}"), |node| node.name.clone());
+        let name = |id: &RaftId| {
+            self.nodes
+                .get(id)
+                .map_or_else(|| format!("#{id}"), |node| node.name.clone())
+        };
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
@@ -114,7 +134,8 @@ impl Now {
                 return Some(*id);
             }
             let answer = ask(core, *id, self.nodes.get(id)?).await?;
-            let is_near = answer.last_log_index + LAG_ENTRIES_MAX >= core.log.last_index().unwrap_or(0);
+            let is_near =
+                answer.last_log_index + LAG_ENTRIES_MAX >= core.log.last_index().unwrap_or(0);
             (answer.ready && is_near).then_some(*id)
         });
         let up: BTreeSet<RaftId> = join_all(asked).await.into_iter().flatten().collect();
@@ -138,7 +159,12 @@ impl Now {
 /// Asks a member about itself. `None` if it does not answer, or another node answers at its address.
 pub(super) async fn ask(core: &Core, id: RaftId, node: &MetaNode) -> Option<HelloResponse> {
     let address = core.peers.member(id, Some(node)).address;
-    let answer = core.peers.at(&address).hello(hello(core), HELLO_TIMEOUT).await.ok()?;
+    let answer = core
+        .peers
+        .at(&address)
+        .hello(hello(core), HELLO_TIMEOUT)
+        .await
+        .ok()?;
     (answer.raft_id == id && answer.epoch == core.cluster.epoch()).then_some(answer)
 }
 
@@ -165,16 +191,36 @@ pub(crate) async fn add(
     if let Some(node) = known.as_ref().filter(|_| now.voters.contains(&new.raft_id)) {
         return move_voter(core, &now, &new, node).await;
     }
-    report_step(steps, format!("asking {} at {}", new.name, new.address), 0, 0).await;
+    report_step(
+        steps,
+        format!("asking {} at {}", new.name, new.address),
+        0,
+        0,
+    )
+    .await;
     check_candidate(core, &new, known.is_some()).await?;
     let mut after = now.voters.clone();
     after.insert(new.raft_id);
     after.retain(|id| Some(*id) != leaves);
     now.check_majority(core, &after, Some(new.raft_id)).await?;
-    let node = MetaNode { name: new.name.clone(), address: new.address.clone() };
+    let node = MetaNode {
+        name: new.name.clone(),
+        address: new.address.clone(),
+    };
     if known.as_ref() != Some(&node) {
-        report_step(steps, format!("making {} a member without a vote", new.name), 0, 0).await;
-        change(core, ChangeMembers::SetNodes(BTreeMap::from([(new.raft_id, node)])), true).await?;
+        report_step(
+            steps,
+            format!("making {} a member without a vote", new.name),
+            0,
+            0,
+        )
+        .await;
+        change(
+            core,
+            ChangeMembers::SetNodes(BTreeMap::from([(new.raft_id, node)])),
+            true,
+        )
+        .await?;
         crash::point(Point::MemberLearner);
     }
     tokio::select! {
@@ -188,7 +234,12 @@ pub(crate) async fn add(
     }
     report_step(steps, format!("giving {} a vote", new.name), 0, 0).await;
     change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
-    tracing::info!(name = new.name, address = new.address, replaced = replaces, "a metadata node was added");
+    tracing::info!(
+        name = new.name,
+        address = new.address,
+        replaced = replaces,
+        "a metadata node was added"
+    );
     if let Some(id) = leaves.filter(|id| *id != new.raft_id) {
         notify_removed(core, id, now.nodes.get(&id));
     }
@@ -209,7 +260,9 @@ pub(crate) async fn remove(core: &Arc<Core>, name: &str) -> Result<Vec<String>, 
         let mut after = now.voters.clone();
         after.remove(&id);
         if after.is_empty() {
-            let why = format!("{name} is the only metadata node and cannot be removed. Add another one first");
+            let why = format!(
+                "{name} is the only metadata node and cannot be removed. Add another one first"
+            );
             return Err(refused(ErrorCode::NotPermitted, why));
         }
         now.check_majority(core, &after, None).await?;
@@ -222,7 +275,12 @@ pub(crate) async fn remove(core: &Arc<Core>, name: &str) -> Result<Vec<String>, 
     tracing::info!(name, "a metadata node was removed");
     notify_removed(core, id, now.nodes.get(&id));
     let left = Now::of(core)?;
-    Ok(left.voters.iter().filter_map(|id| left.nodes.get(id)).map(|node| node.name.clone()).collect())
+    Ok(left
+        .voters
+        .iter()
+        .filter_map(|id| left.nodes.get(id))
+        .map(|node| node.name.clone())
+        .collect())
 }
 
 /// Hands over the leadership, because the leader itself is to be removed. The caller then asks the new leader.
@@ -232,7 +290,10 @@ async fn step_aside(core: &Arc<Core>) -> Result<(), RpcError> {
 }
 
 fn busy() -> RpcError {
-    refused(ErrorCode::Unavailable, "another membership change is in progress; try again when it is done")
+    refused(
+        ErrorCode::Unavailable,
+        "another membership change is in progress; try again when it is done",
+    )
 }
 
 async fn report_step(steps: &mpsc::Sender<Step>, what: String, have: u64, want: u64) {
@@ -241,7 +302,12 @@ async fn report_step(steps: &mpsc::Sender<Step>, what: String, have: u64, want: 
 }
 
 /// Checks that no other member has the same name, number or address.
-fn check_identity(now: &Now, new: &Member, known: Option<&MetaNode>, leaves: Option<RaftId>) -> Result<(), RpcError> {
+fn check_identity(
+    now: &Now,
+    new: &Member,
+    known: Option<&MetaNode>,
+    leaves: Option<RaftId>,
+) -> Result<(), RpcError> {
     if let Some(node) = known.filter(|node| node.name != new.name) {
         let why = format!(
             "{} and {} have the same number, {}, which follows from the name: choose another name",
@@ -249,13 +315,19 @@ fn check_identity(now: &Now, new: &Member, known: Option<&MetaNode>, leaves: Opt
         );
         return Err(refused(ErrorCode::InvalidArgument, why));
     }
-    let rival = now.nodes.iter().find(|(id, node)| **id != new.raft_id && node.address == new.address);
+    let rival = now
+        .nodes
+        .iter()
+        .find(|(id, node)| **id != new.raft_id && node.address == new.address);
     if let Some((_, node)) = rival.filter(|(id, _)| Some(**id) != leaves) {
         let why = format!("{} is the address of {}", new.address, node.name);
         return Err(refused(ErrorCode::AlreadyExists, why));
     }
     if leaves == Some(new.raft_id) {
-        let why = format!("{} cannot replace itself; to move it, run `dfsctl meta add` with its new address", new.name);
+        let why = format!(
+            "{} cannot replace itself; to move it, run `dfsctl meta add` with its new address",
+            new.name
+        );
         return Err(refused(ErrorCode::InvalidArgument, why));
     }
     Ok(())
@@ -267,10 +339,17 @@ async fn check_candidate(core: &Core, new: &Member, is_known: bool) -> Result<()
     let Member { name, address, .. } = new;
     let begun = Instant::now();
     let answer = loop {
-        match core.peers.at(address).hello(hello(core), HELLO_TIMEOUT).await {
+        match core
+            .peers
+            .at(address)
+            .hello(hello(core), HELLO_TIMEOUT)
+            .await
+        {
             Ok(answer) => break answer,
             // The node may still be starting.
-            Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             Err(error) => {
                 let why = format!(
                     "nothing answers at {address} ({error}): start `dfs-meta --name {name} --listen 0.0.0.0:PORT \
@@ -281,7 +360,10 @@ async fn check_candidate(core: &Core, new: &Member, is_known: bool) -> Result<()
         }
     };
     if (answer.raft_id, answer.name.as_str()) != (new.raft_id, name.as_str()) {
-        let why = format!("the node at {address} is {}, not {name}: check name and address", answer.name);
+        let why = format!(
+            "the node at {address} is {}, not {name}: check name and address",
+            answer.name
+        );
         return Err(refused(ErrorCode::WrongNode, why));
     }
     let ours = core.cluster.get().copied();
@@ -295,8 +377,9 @@ async fn check_candidate(core: &Core, new: &Member, is_known: bool) -> Result<()
     }
     let is_former = answer.initialized && answer.epoch != core.cluster.epoch();
     if (answer.ready && !is_known) || is_former {
-        let why =
-            format!("{name} has data of an earlier membership: empty its data directory and start it with --join");
+        let why = format!(
+            "{name} has data of an earlier membership: empty its data directory and start it with --join"
+        );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
     rules::check_candidate(core, &answer)
@@ -304,44 +387,89 @@ async fn check_candidate(core: &Core, new: &Member, is_known: bool) -> Result<()
 
 /// Changes the address of a voter whose machine was replaced or renumbered.
 async fn move_voter(core: &Core, now: &Now, new: &Member, node: &MetaNode) -> Result<(), RpcError> {
-    let Member { raft_id, name, address } = new;
+    let Member {
+        raft_id,
+        name,
+        address,
+    } = new;
     if node.address == *address {
-        return Err(refused(ErrorCode::AlreadyExists, format!("{name} at {address} is a member already")));
+        return Err(refused(
+            ErrorCode::AlreadyExists,
+            format!("{name} at {address} is a member already"),
+        ));
     }
     if *raft_id == core.settings.me.raft_id {
-        let why = format!("{name} leads, at {}: restart it with --advertise {address} instead", node.address);
+        let why = format!(
+            "{name} leads, at {}: restart it with --advertise {address} instead",
+            node.address
+        );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
-    if core.peers.silent(*raft_id).is_some_and(|silent| silent < core.settings.election_max) {
-        let why = format!("{name} answers at {}: stop it there before it is moved to {address}", node.address);
+    if core
+        .peers
+        .silent(*raft_id)
+        .is_some_and(|silent| silent < core.settings.election_max)
+    {
+        let why = format!(
+            "{name} answers at {}: stop it there before it is moved to {address}",
+            node.address
+        );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
-    let answer = core.peers.at(address).hello(hello(core), HELLO_TIMEOUT).await;
-    let answer =
-        answer.map_err(|error| refused(ErrorCode::TimedOut, format!("nothing answers at {address}: {error}")))?;
+    let answer = core
+        .peers
+        .at(address)
+        .hello(hello(core), HELLO_TIMEOUT)
+        .await;
+    let answer = answer.map_err(|error| {
+        refused(
+            ErrorCode::TimedOut,
+            format!("nothing answers at {address}: {error}"),
+        )
+    })?;
     if (answer.raft_id, answer.name.as_str()) != (*raft_id, name.as_str()) {
-        return Err(refused(ErrorCode::WrongNode, format!("the node at {address} is {}, not {name}", answer.name)));
+        return Err(refused(
+            ErrorCode::WrongNode,
+            format!("the node at {address} is {}, not {name}", answer.name),
+        ));
     }
     rules::check_candidate(core, &answer)?;
     now.check_majority(core, &now.voters, None).await?;
-    let moved = MetaNode { name: name.clone(), address: address.clone() };
-    change(core, ChangeMembers::SetNodes(BTreeMap::from([(*raft_id, moved)])), true).await
+    let moved = MetaNode {
+        name: name.clone(),
+        address: address.clone(),
+    };
+    change(
+        core,
+        ChangeMembers::SetNodes(BTreeMap::from([(*raft_id, moved)])),
+        true,
+    )
+    .await
 }
 
 /// Waits until the new member has the log and reports that it is ready.
 async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(), RpcError> {
     let peer = core.peers.at(&new.address);
-    let place = MetaNode { name: new.name.clone(), address: new.address.clone() };
+    let place = MetaNode {
+        name: new.name.clone(),
+        address: new.address.clone(),
+    };
     let failed = core.peers.get(new.raft_id, &place).failed_snapshots();
-    let (mut best, mut since) = (0, Instant::now());
+    let mut best = 0;
+    let mut since = Instant::now();
     loop {
         core.serving()?;
-        let Some(raft) = core.raft.get() else { return Err(core.not_leader()) };
+        let Some(raft) = core.raft.get() else {
+            return Err(core.not_leader());
+        };
         let want = raft.metrics().borrow().last_log_index.unwrap_or(0);
         let have = matched(core, new.raft_id).unwrap_or(0);
         report_step(steps, format!("filling {}", new.name), have, want).await;
         if have + CATCH_UP_ENTRIES >= want
-            && peer.hello(hello(core), HELLO_TIMEOUT).await.is_ok_and(|answer| answer.ready)
+            && peer
+                .hello(hello(core), HELLO_TIMEOUT)
+                .await
+                .is_ok_and(|answer| answer.ready)
         {
             return Ok(());
         }
@@ -349,7 +477,8 @@ async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(
         let filled = core.peers.get(new.raft_id, &place);
         let is_filled = filled.is_filled() && filled.failed_snapshots() - failed < SNAPSHOT_TRIES;
         if have > best || is_filled && answers().await {
-            (best, since) = (have, Instant::now());
+            best = have;
+            since = Instant::now();
         }
         if since.elapsed() > STALL_TIMEOUT {
             let why = format!(
@@ -363,9 +492,16 @@ async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(
     }
 }
 
-async fn change(core: &Core, change: ChangeMembers<RaftId, MetaNode>, retain: bool) -> Result<(), RpcError> {
-    let Some(raft) = core.raft.get() else { return Err(core.not_leader()) };
-    let changed = tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
+async fn change(
+    core: &Core,
+    change: ChangeMembers<RaftId, MetaNode>,
+    retain: bool,
+) -> Result<(), RpcError> {
+    let Some(raft) = core.raft.get() else {
+        return Err(core.not_leader());
+    };
+    let changed =
+        tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
     let changed = changed.map_err(|_| {
         let why =
             format!("no majority agreed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` shows whether it took effect");
@@ -373,17 +509,24 @@ async fn change(core: &Core, change: ChangeMembers<RaftId, MetaNode>, retain: bo
     })?;
     changed.map(drop).map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => core.not_leader(),
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => busy(),
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_),
+        )) => busy(),
         other => refused(ErrorCode::Unavailable, other.to_string()),
     })
 }
 
 /// Tells a member that it was removed. One that is down finds out when it starts.
 fn notify_removed(core: &Arc<Core>, id: RaftId, node: Option<&MetaNode>) {
-    let Some(address) = node.map(|node| core.peers.member(id, Some(node)).address) else { return };
+    let Some(address) = node.map(|node| core.peers.member(id, Some(node)).address) else {
+        return;
+    };
     let core = core.clone();
     core.clone().tasks.spawn(async move {
-        let request = HelloRequest { look: true, ..hello(&core) };
+        let request = HelloRequest {
+            look: true,
+            ..hello(&core)
+        };
         if let Err(error) = core.peers.at(&address).hello(request, HELLO_TIMEOUT).await {
             tracing::debug!(address, %error, "the removed node was not told");
         }
@@ -410,7 +553,9 @@ pub(crate) async fn complete_changes(core: Arc<Core>) {
         if let Err(error) = raised {
             tracing::info!(%error, "the rules of the cluster are not raised yet");
         }
-        let Ok(_change) = core.changing.try_lock() else { continue };
+        let Ok(_change) = core.changing.try_lock() else {
+            continue;
+        };
         if let Err(error) = complete(&core).await {
             tracing::info!(%error, "a change of the membership is not complete yet");
         }
@@ -418,7 +563,9 @@ pub(crate) async fn complete_changes(core: Arc<Core>) {
 }
 
 async fn complete(core: &Core) -> Result<(), RpcError> {
-    let Some((_, membership)) = lease::leading(core) else { return Ok(()) };
+    let Some((_, membership)) = lease::leading(core) else {
+        return Ok(());
+    };
     let configs = membership.membership().get_joint_config();
     if let (Some(last), true) = (configs.last(), configs.len() > 1) {
         tracing::info!("completing a change of the membership");
@@ -428,12 +575,22 @@ async fn complete(core: &Core) -> Result<(), RpcError> {
     let moved = |(id, node): (&RaftId, &MetaNode)| {
         // A member must know its recorded address to prove its identity. One that lags could move again before it
         // learns of this change.
-        let is_near = |id| matched(core, id).unwrap_or(0) + CATCH_UP_ENTRIES >= core.log.last_index().unwrap_or(0);
+        let is_near = |id| {
+            matched(core, id).unwrap_or(0) + CATCH_UP_ENTRIES >= core.log.last_index().unwrap_or(0)
+        };
         let address = match *id == me.raft_id {
             true => me.address.clone(),
             false => core.peers.moved(*id, node).filter(|_| is_near(*id))?,
         };
-        (address != node.address).then(|| (*id, MetaNode { name: node.name.clone(), address }))
+        (address != node.address).then(|| {
+            (
+                *id,
+                MetaNode {
+                    name: node.name.clone(),
+                    address,
+                },
+            )
+        })
     };
     let moved: BTreeMap<_, _> = membership.nodes().filter_map(moved).collect();
     if moved.is_empty() {

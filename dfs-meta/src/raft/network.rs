@@ -18,7 +18,9 @@ use openraft::{
     OptionalSend, RaftNetworkFactory, Snapshot,
     error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, RaftNetwork},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    raft::{
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    },
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, task::JoinHandle};
@@ -51,8 +53,16 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(peers: Arc<Peers>, stands_in: Arc<AtomicU64>, bad_snapshot: Arc<Notify>) -> Self {
-        Self { peers, stands_in, bad_snapshot }
+    pub(crate) fn new(
+        peers: Arc<Peers>,
+        stands_in: Arc<AtomicU64>,
+        bad_snapshot: Arc<Notify>,
+    ) -> Self {
+        Self {
+            peers,
+            stands_in,
+            bad_snapshot,
+        }
     }
 }
 
@@ -60,7 +70,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: RaftId, node: &MetaNode) -> Client {
-        Client { network: self.clone(), target, node: node.clone(), large: None }
+        Client {
+            network: self.clone(),
+            target,
+            node: node.clone(),
+            large: None,
+        }
     }
 }
 
@@ -94,11 +109,20 @@ impl Client {
         payload: Vec<u8>,
     ) -> Result<Appended, RpcError> {
         let upto = rpc.entries.last().map(|entry| entry.log_id);
-        let under_way = self.large.take().filter(|large| large.vote == rpc.vote && large.from == rpc.prev_log_id);
+        let under_way = self
+            .large
+            .take()
+            .filter(|large| large.vote == rpc.vote && large.from == rpc.prev_log_id);
         let large = self.large.insert(under_way.unwrap_or_else(|| {
             let peer = self.network.peers.get(self.target, &self.node);
-            let answer = tokio::spawn(async move { peer.call(Call::Append, payload, LARGE_TIMEOUT).await });
-            Large { vote: rpc.vote, from: rpc.prev_log_id, upto, answer }
+            let answer =
+                tokio::spawn(async move { peer.call(Call::Append, payload, LARGE_TIMEOUT).await });
+            Large {
+                vote: rpc.vote,
+                from: rpc.prev_log_id,
+                upto,
+                answer,
+            }
         }));
         // If this is cancelled, the message stays in `large`.
         let answer = (&mut large.answer).await;
@@ -106,7 +130,9 @@ impl Client {
         self.large = None;
         let answer = answer.map_err(|e| RpcError::new(ErrorCode::Internal, e.to_string()))??;
         Ok(match decode(Call::Append, &answer.payload)? {
-            AppendEntriesResponse::Success if sent < upto => AppendEntriesResponse::PartialSuccess(sent),
+            AppendEntriesResponse::Success if sent < upto => {
+                AppendEntriesResponse::PartialSuccess(sent)
+            }
             // More may have been sent than is requested now, but openraft counts only what it requested.
             other => other,
         })
@@ -116,11 +142,13 @@ impl Client {
 type Appended = AppendEntriesResponse<RaftId>;
 
 fn encode<Q: Serialize>(call: Call, rpc: &Q) -> Result<Vec<u8>, RpcError> {
-    postcard::to_allocvec(rpc).map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} message: {e}")))
+    postcard::to_allocvec(rpc)
+        .map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} message: {e}")))
 }
 
 fn decode<A: DeserializeOwned>(call: Call, bytes: &[u8]) -> Result<A, RpcError> {
-    decode_whole(bytes).map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} answer: {e}")))
+    decode_whole(bytes)
+        .map_err(|e| RpcError::new(ErrorCode::Internal, format!("{call:?} answer: {e}")))
 }
 
 /// Makes one typed call.
@@ -130,14 +158,31 @@ pub(crate) async fn exchange<Q: Serialize, A: DeserializeOwned>(
     rpc: &Q,
     timeout: Duration,
 ) -> Result<A, RpcError> {
-    decode(call, &peer.call(call, encode(call, rpc)?, timeout).await?.payload)
+    decode(
+        call,
+        &peer.call(call, encode(call, rpc)?, timeout).await?.payload,
+    )
 }
 
 /// Sends a voter the leader's `vote`. Returns its answer, and how long it will vote for no other node.
-pub(crate) async fn confirm(peer: &Peer, vote: Vote, timeout: Duration) -> Result<(Appended, Duration), RpcError> {
-    let rpc = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
-    let reply = peer.call(Call::Append, encode(Call::Append, &rpc)?, timeout).await?;
-    Ok((decode(Call::Append, &reply.payload)?, Duration::from_millis(reply.vote_silence_ms.into())))
+pub(crate) async fn confirm(
+    peer: &Peer,
+    vote: Vote,
+    timeout: Duration,
+) -> Result<(Appended, Duration), RpcError> {
+    let rpc = AppendEntriesRequest::<TypeConfig> {
+        vote,
+        prev_log_id: None,
+        entries: vec![],
+        leader_commit: None,
+    };
+    let reply = peer
+        .call(Call::Append, encode(Call::Append, &rpc)?, timeout)
+        .await?;
+    Ok((
+        decode(Call::Append, &reply.payload)?,
+        Duration::from_millis(reply.vote_silence_ms.into()),
+    ))
 }
 
 impl RaftNetwork<TypeConfig> for Client {
@@ -151,14 +196,29 @@ impl RaftNetwork<TypeConfig> for Client {
             if payload.len() > LARGE_BYTES {
                 return self.append_large(&rpc, payload).await;
             }
-            decode(Call::Append, &self.peer().call(Call::Append, payload, option.hard_ttl()).await?.payload)
+            decode(
+                Call::Append,
+                &self
+                    .peer()
+                    .call(Call::Append, payload, option.hard_ttl())
+                    .await?
+                    .payload,
+            )
         };
         append.await.map_err(|e| Unreachable::new(&e).into())
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<RaftId>, option: RPCOption) -> Result<VoteResponse<RaftId>, RpcFailure> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<RaftId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<RaftId>, RpcFailure> {
         let asked = self.network.stands_in.load(Ordering::Acquire) == rpc.vote.leader_id.term;
-        let call = if asked { Call::HandoverVote } else { Call::Vote };
+        let call = if asked {
+            Call::HandoverVote
+        } else {
+            Call::Vote
+        };
         let vote = exchange(&self.peer(), call, &rpc, option.hard_ttl()).await;
         vote.map_err(|e| Unreachable::new(&e).into())
     }

@@ -65,11 +65,22 @@ impl Node {
         settings.check().map_err(StartError::Settings)?;
         let opening = settings.clone();
         let opened = dfs_proto::machine::spawn_blocking(move || open(&opening)).await;
-        let Opened { dir, log, snapshots, replica, origin } = opened.map_err(|e| StartError::Raft(e.to_string()))??;
+        let Opened {
+            dir,
+            log,
+            snapshots,
+            replica,
+            origin,
+        } = opened.map_err(|e| StartError::Raft(e.to_string()))??;
         let cluster = Arc::new(Belonging::new(dir.cluster(), dir.epoch()));
         let (proposals, queue) = mpsc::channel(proposer::QUEUE_MAX);
         let promised = origin != Origin::Fresh;
-        let votes_from = Instant::now() + if promised { dir.vote_silence() } else { Duration::ZERO };
+        let votes_from = Instant::now()
+            + if promised {
+                dir.vote_silence()
+            } else {
+                Duration::ZERO
+            };
         let core = Arc::new(Core {
             process: rand::random(),
             peers: Arc::new(Peers::new(cluster.clone(), &settings.peers)),
@@ -109,7 +120,9 @@ impl Node {
                 return Err(error);
             }
         } else {
-            node.core.tasks.spawn(bootstrap::enter(node.core.clone(), origin));
+            node.core
+                .tasks
+                .spawn(bootstrap::enter(node.core.clone(), origin));
         }
         Ok(node)
     }
@@ -133,7 +146,11 @@ impl Node {
     pub async fn failed(&self) -> String {
         let mut fatal = self.core.fatal.subscribe();
         // The sender lives as long as the core.
-        let failed = fatal.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        let failed = fatal
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|why| why.clone());
         failed.unwrap_or_else(|| "the node has stopped".into())
     }
 
@@ -145,12 +162,17 @@ impl Node {
         if let Some(raft) = core.raft.get() {
             match tokio::time::timeout_at(deadline, raft.shutdown()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "the consensus group did not stop cleanly"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "the consensus group did not stop cleanly")
+                }
                 Err(_) => tracing::warn!("the consensus group did not stop in time"),
             }
         }
         core.tasks.close();
-        if tokio::time::timeout_at(deadline, core.tasks.wait()).await.is_err() {
+        if tokio::time::timeout_at(deadline, core.tasks.wait())
+            .await
+            .is_err()
+        {
             tracing::warn!("some tasks did not stop in time");
         }
         match tokio::time::timeout_at(deadline, core.log.close()).await {
@@ -178,7 +200,10 @@ fn open(settings: &Settings) -> Result<Opened, StartError> {
     let has_snapshots = !snapshots.is_empty()?;
     if dir.is_complete() && has_snapshots && log.is_blank() {
         // Its votes and the entries after the snapshot are gone, and a majority may rely on them.
-        return Err(StoreError::NoLog { path: dir.path().join("raft") }.into());
+        return Err(StoreError::NoLog {
+            path: dir.path().join("raft"),
+        }
+        .into());
     }
     if dir.vote_silence() < settings.vote_silence() {
         dir.set_vote_silence(settings.vote_silence())?;
@@ -187,5 +212,11 @@ fn open(settings: &Settings) -> Result<Opened, StartError> {
     let replica = Replica::open(snapshots.clone(), &path, log.purged_index(), settings.rules)?;
     let origin = Origin::of(&dir, blank);
     tracing::debug!(?origin, last = log.last_index(), applied = ?replica.applied(), "opened the data directory");
-    Ok(Opened { dir, log, snapshots, replica, origin })
+    Ok(Opened {
+        dir,
+        log,
+        snapshots,
+        replica,
+        origin,
+    })
 }

@@ -18,7 +18,10 @@ use dfs_proto::{
     WIRE_VERSION,
     status::RpcError,
     transport,
-    v1::{HelloRequest, HelloResponse, RaftReply, RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient},
+    v1::{
+        HelloRequest, HelloResponse, RaftReply, RaftRequest, SnapshotPart,
+        raft_service_client::RaftServiceClient,
+    },
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio_stream::Stream;
@@ -51,7 +54,10 @@ pub(crate) type Cluster = Arc<Belonging>;
 impl Belonging {
     /// Created from the stamp of the data directory.
     pub(crate) fn new(id: Option<ClusterId>, epoch: u64) -> Self {
-        Self { id: id.map_or_else(OnceLock::new, OnceLock::from), epoch: AtomicU64::new(epoch) }
+        Self {
+            id: id.map_or_else(OnceLock::new, OnceLock::from),
+            epoch: AtomicU64::new(epoch),
+        }
     }
 
     /// The id, once it is known.
@@ -114,8 +120,15 @@ struct Moved {
 impl Peers {
     /// Creates the peers. `configured` are those in the configuration.
     pub(crate) fn new(cluster: Cluster, configured: &[Member]) -> Self {
-        let configured = configured.iter().map(|peer| (peer.raft_id, peer.clone())).collect();
-        Self { cluster, configured, known: Mutex::default() }
+        let configured = configured
+            .iter()
+            .map(|peer| (peer.raft_id, peer.clone()))
+            .collect();
+        Self {
+            cluster,
+            configured,
+            known: Mutex::default(),
+        }
     }
 
     /// A member with its current address. `node` is `None` as long as this node has no membership.
@@ -125,11 +138,22 @@ impl Peers {
 
     fn describe(&self, known: &Known, id: RaftId, node: Option<&MetaNode>) -> Member {
         let configured = self.configured.get(&id);
-        let name = node.map(|node| &node.name).or(configured.map(|peer| &peer.name));
-        let moved = known.moved.get(&id).filter(|moved| node.is_some_and(|node| node.address == moved.from));
-        let address = moved.map(|moved| &moved.to).or(node.map(|node| &node.address));
+        let name = node
+            .map(|node| &node.name)
+            .or(configured.map(|peer| &peer.name));
+        let moved = known
+            .moved
+            .get(&id)
+            .filter(|moved| node.is_some_and(|node| node.address == moved.from));
+        let address = moved
+            .map(|moved| &moved.to)
+            .or(node.map(|node| &node.address));
         let address = address.or(configured.map(|peer| &peer.address));
-        Member { raft_id: id, name: name.cloned().unwrap_or_default(), address: address.cloned().unwrap_or_default() }
+        Member {
+            raft_id: id,
+            name: name.cloned().unwrap_or_default(),
+            address: address.cloned().unwrap_or_default(),
+        }
     }
 
     /// The peer with this id. If its address has changed, a new channel is created.
@@ -152,7 +176,11 @@ impl Peers {
         if let Some(peer) = known.asked.get(address) {
             return peer.clone();
         }
-        let member = Member { raft_id: 0, name: address.to_owned(), address: address.to_owned() };
+        let member = Member {
+            raft_id: 0,
+            name: address.to_owned(),
+            address: address.to_owned(),
+        };
         let peer = Arc::new(Peer::new(member, self.cluster.clone()));
         known.asked.insert(address.to_owned(), peer.clone());
         peer
@@ -163,16 +191,35 @@ impl Peers {
         let mut known = self.known();
         if node.address == address || address.is_empty() {
             known.moved.remove(&id);
-        } else if known.moved.get(&id).is_none_or(|moved| moved.to != address || moved.from != node.address) {
-            tracing::info!(peer = node.name, was = node.address, now = address, "a metadata node has moved");
-            known.moved.insert(id, Moved { to: address.to_owned(), from: node.address.clone() });
+        } else if known
+            .moved
+            .get(&id)
+            .is_none_or(|moved| moved.to != address || moved.from != node.address)
+        {
+            tracing::info!(
+                peer = node.name,
+                was = node.address,
+                now = address,
+                "a metadata node has moved"
+            );
+            known.moved.insert(
+                id,
+                Moved {
+                    to: address.to_owned(),
+                    from: node.address.clone(),
+                },
+            );
         }
     }
 
     /// The address of a member, if it differs from the one in the membership.
     pub(crate) fn moved(&self, id: RaftId, node: &MetaNode) -> Option<String> {
         let known = self.known();
-        known.moved.get(&id).filter(|moved| moved.from == node.address).map(|moved| moved.to.clone())
+        known
+            .moved
+            .get(&id)
+            .filter(|moved| moved.from == node.address)
+            .map(|moved| moved.to.clone())
     }
 
     /// How long ago the peer last answered; `None` if it never did.
@@ -260,7 +307,12 @@ impl Peer {
     }
 
     /// Sends one message and waits for the answer.
-    pub(crate) async fn call(&self, call: Call, payload: Vec<u8>, timeout: Duration) -> Result<RaftReply, RpcError> {
+    pub(crate) async fn call(
+        &self,
+        call: Call,
+        payload: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<RaftReply, RpcError> {
         let mut request = self.request(payload.into());
         request.handover = matches!(call, Call::HandoverVote);
         self.with_client(timeout, |mut client| async move {
@@ -279,14 +331,26 @@ impl Peer {
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
         timeout: Duration,
     ) -> Result<RaftReply, RpcError> {
-        let (_counted, was_down) = (Counted::new(&self.snapshots), self.is_down());
-        let installed = self.ask(timeout, |mut client| async move { client.install_snapshot(parts).await }).await;
-        let refusal = installed.as_ref().err().filter(|error| !error.code.is_retryable());
+        let _counted = Counted::new(&self.snapshots);
+        let was_down = self.is_down();
+        let installed = self
+            .ask(timeout, |mut client| async move {
+                client.install_snapshot(parts).await
+            })
+            .await;
+        let refusal = installed
+            .as_ref()
+            .err()
+            .filter(|error| !error.code.is_retryable());
         match refusal {
             // Not noted as its disappearance: its next answer to another call would be noted as its return.
             Some(error) => {
                 if !self.refuses_snapshots.swap(true, Ordering::Relaxed) {
-                    let Member { name: peer, address, .. } = &self.member;
+                    let Member {
+                        name: peer,
+                        address,
+                        ..
+                    } = &self.member;
                     tracing::warn!(peer, address, %error, "a metadata node that lags cannot load a snapshot");
                 }
             }
@@ -320,7 +384,10 @@ impl Peer {
     }
 
     fn needs_log(&self) -> bool {
-        self.is_filled() || self.since(&self.filled_ms).is_some_and(|ago| ago < CATCH_UP_TIME)
+        self.is_filled()
+            || self
+                .since(&self.filled_ms)
+                .is_some_and(|ago| ago < CATCH_UP_TIME)
     }
 
     /// Whether the last call failed.
@@ -329,19 +396,36 @@ impl Peer {
     }
 
     /// Asks who it is and what it knows.
-    pub(crate) async fn hello(&self, request: HelloRequest, timeout: Duration) -> Result<HelloResponse, RpcError> {
-        self.with_client(timeout, |mut client| async move { client.hello(request).await }).await
+    pub(crate) async fn hello(
+        &self,
+        request: HelloRequest,
+        timeout: Duration,
+    ) -> Result<HelloResponse, RpcError> {
+        self.with_client(
+            timeout,
+            |mut client| async move { client.hello(request).await },
+        )
+        .await
     }
 
     /// Whether it would vote for this node. Not noted, because the leader's disappearance is noted by others.
     pub(crate) async fn would_vote(&self, timeout: Duration) -> Result<bool, RpcError> {
         let request = self.request(Bytes::new());
-        Ok(self.ask(timeout, |mut client| async move { client.pre_vote(request).await }).await?.would_vote)
+        Ok(self
+            .ask(timeout, |mut client| async move {
+                client.pre_vote(request).await
+            })
+            .await?
+            .would_vote)
     }
 
     /// The envelope of a message to this peer.
     pub(crate) fn request(&self, payload: Bytes) -> RaftRequest {
-        let cluster_id = self.cluster.get().map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
+        let cluster_id = self
+            .cluster
+            .get()
+            .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+            .unwrap_or_default();
         let epoch = self.cluster.epoch();
         RaftRequest {
             wire_version: WIRE_VERSION,
@@ -367,16 +451,26 @@ impl Peer {
         result
     }
 
-    async fn ask<T, F>(&self, timeout: Duration, f: impl FnOnce(RaftServiceClient<Channel>) -> F) -> Result<T, RpcError>
+    async fn ask<T, F>(
+        &self,
+        timeout: Duration,
+        f: impl FnOnce(RaftServiceClient<Channel>) -> F,
+    ) -> Result<T, RpcError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let Some(client) = self.client.clone() else {
-            return Err(RpcError::new(ErrorCode::InvalidArgument, format!("{:?} is no address", self.member.address)));
+            return Err(RpcError::new(
+                ErrorCode::InvalidArgument,
+                format!("{:?} is no address", self.member.address),
+            ));
         };
         match tokio::time::timeout(timeout, f(client)).await {
             Ok(answer) => answer.map(Response::into_inner).map_err(RpcError::from),
-            Err(_) => Err(RpcError::new(ErrorCode::TimedOut, format!("no answer within {timeout:?}"))),
+            Err(_) => Err(RpcError::new(
+                ErrorCode::TimedOut,
+                format!("no answer within {timeout:?}"),
+            )),
         }
     }
 
@@ -385,7 +479,9 @@ impl Peer {
         let address = &self.member.address;
         match error {
             // An error with one of dfs's own codes is an answer.
-            Some(error) if !matches!(error.code, ErrorCode::TimedOut | ErrorCode::Indeterminate) => {
+            Some(error)
+                if !matches!(error.code, ErrorCode::TimedOut | ErrorCode::Indeterminate) =>
+            {
                 let state = self.state.swap(DOWN, Ordering::Relaxed);
                 if state != DOWN && error.code != ErrorCode::Unavailable {
                     tracing::warn!(peer, address, %error, "a metadata node refuses this one");
@@ -411,12 +507,18 @@ impl Peer {
 
     /// Milliseconds after `made`, plus one.
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.made.elapsed().as_millis()).unwrap_or(u64::MAX).saturating_add(1)
+        u64::try_from(self.made.elapsed().as_millis())
+            .unwrap_or(u64::MAX)
+            .saturating_add(1)
     }
 
     /// Time since a moment stored as [`Self::now_ms`]; `None` if it is 0.
     fn since(&self, ms: &AtomicU64) -> Option<Duration> {
         let ms = ms.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.made.elapsed().saturating_sub(Duration::from_millis(ms)))
+        Some(
+            self.made
+                .elapsed()
+                .saturating_sub(Duration::from_millis(ms)),
+        )
     }
 }

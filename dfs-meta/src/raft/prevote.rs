@@ -20,7 +20,10 @@ use super::{core::Core, lease};
 
 /// Whether this node votes for no other one, because it has just heard from a leader or leads itself.
 pub(super) fn has_leader(core: &Core) -> bool {
-    let committed = core.raft.get().is_some_and(|raft| raft.metrics().borrow().vote.committed);
+    let committed = core
+        .raft
+        .get()
+        .is_some_and(|raft| raft.metrics().borrow().vote.committed);
     let silent_ns = boot_now_ns().saturating_sub(core.heard_ns.load(Ordering::Acquire));
     let follows = committed && Duration::from_nanos(silent_ns) < core.settings.vote_silence();
     follows || core.lease.held_within(Duration::ZERO)
@@ -28,12 +31,14 @@ pub(super) fn has_leader(core: &Core) -> bool {
 
 /// Lets this node stand for election while it would be elected, until the node stops.
 pub(super) async fn keep(core: Arc<Core>) {
-    let (me, timeout) = (core.settings.me.raft_id, core.settings.vote_silence());
+    let me = core.settings.me.raft_id;
+    let timeout = core.settings.vote_silence();
     let mut ticks = interval_at(core.votes_from, core.settings.heartbeat / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut would_vote = BTreeSet::from([me]);
     // Each voter is asked on its own, so that one that hangs does not delay the answers of the others.
-    let (mut asked, mut answers) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut asked = BTreeSet::new();
+    let mut answers = FuturesUnordered::new();
     loop {
         let is_tick = tokio::select! {
             () = core.cancel.cancelled() => return,
@@ -44,25 +49,34 @@ pub(super) async fn keep(core: Arc<Core>) {
                 false
             }
         };
-        let Some(raft) = core.raft.get() else { continue };
+        let Some(raft) = core.raft.get() else {
+            continue;
+        };
         let membership = raft.metrics().borrow().membership_config.clone();
         let is_voter = |id| membership.voter_ids().any(|voter| voter == id);
         let looks = is_voter(me) && lease::leading(&core).is_none() && !has_leader(&core);
         if !looks {
             would_vote.retain(|id| *id == me);
         } else if is_tick {
-            for (id, node) in membership.nodes().filter(|(id, _)| **id != me && is_voter(**id)) {
+            for (id, node) in membership
+                .nodes()
+                .filter(|(id, _)| **id != me && is_voter(**id))
+            {
                 if asked.insert(*id) {
                     let (id, peer) = (*id, core.peers.get(*id, node));
                     answers.push(async move {
                         let answer = peer.would_vote(timeout).await;
                         // A node with an older release does not know the question.
-                        (id, answer.unwrap_or_else(|error| error.code == ErrorCode::Incompatible))
+                        (
+                            id,
+                            answer.unwrap_or_else(|error| error.code == ErrorCode::Incompatible),
+                        )
                     });
                 }
             }
         }
         let granted: Vec<_> = would_vote.iter().copied().collect();
-        raft.runtime_config().elect(looks && lease::is_quorum(&membership, &granted));
+        raft.runtime_config()
+            .elect(looks && lease::is_quorum(&membership, &granted));
     }
 }

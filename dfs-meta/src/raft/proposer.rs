@@ -47,15 +47,35 @@ pub(crate) async fn propose(core: &Core, command: Command) -> Result<Outcome, Rp
     let size = postcard::serialize_with_flavor(&command, postcard::ser_flavors::Size::default());
     let bytes = size.map_err(|e| RpcError::new(ErrorCode::Internal, format!("command: {e}")))?;
     if bytes > COMMAND_BYTES_MAX {
-        let message = format!("the change has {bytes} bytes, at most {COMMAND_BYTES_MAX} are possible");
+        let message =
+            format!("the change has {bytes} bytes, at most {COMMAND_BYTES_MAX} are possible");
         return Err(RpcError::new(ErrorCode::TooLarge, message));
     }
     let deadline = tokio::time::Instant::now() + DEADLINE;
     let (reply, outcome) = oneshot::channel();
-    match tokio::time::timeout_at(deadline, core.proposals.send(Proposal { command, bytes, reply })).await {
+    match tokio::time::timeout_at(
+        deadline,
+        core.proposals.send(Proposal {
+            command,
+            bytes,
+            reply,
+        }),
+    )
+    .await
+    {
         Ok(Ok(())) => {}
-        Ok(Err(_)) => return Err(RpcError::new(ErrorCode::Unavailable, "the node is stopping")),
-        Err(_) => return Err(RpcError::new(ErrorCode::Overloaded, "too many commands are queued")),
+        Ok(Err(_)) => {
+            return Err(RpcError::new(
+                ErrorCode::Unavailable,
+                "the node is stopping",
+            ));
+        }
+        Err(_) => {
+            return Err(RpcError::new(
+                ErrorCode::Overloaded,
+                "too many commands are queued",
+            ));
+        }
     }
     match tokio::time::timeout_at(deadline, outcome).await {
         Ok(Ok(outcome)) => outcome,
@@ -65,13 +85,19 @@ pub(crate) async fn propose(core: &Core, command: Command) -> Result<Outcome, Rp
 }
 
 fn indeterminate(core: &Core, why: &str) -> RpcError {
-    RpcError { leader: core.not_leader().leader, ..RpcError::new(ErrorCode::Indeterminate, why) }
+    RpcError {
+        leader: core.not_leader().leader,
+        ..RpcError::new(ErrorCode::Indeterminate, why)
+    }
 }
 
 /// Gathers and proposes until the node stops.
 pub(crate) async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Proposal>) {
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let mut gatherer = Gatherer { held: None, last_ns: 0 };
+    let mut gatherer = Gatherer {
+        held: None,
+        last_ns: 0,
+    };
     loop {
         let next = async {
             let first = match gatherer.held.take() {
@@ -103,7 +129,12 @@ struct Gatherer {
 }
 
 impl Gatherer {
-    fn gather(&mut self, core: &Core, first: Proposal, queue: &mut mpsc::Receiver<Proposal>) -> (Batch, Replies) {
+    fn gather(
+        &mut self,
+        core: &Core,
+        first: Proposal,
+        queue: &mut mpsc::Receiver<Proposal>,
+    ) -> (Batch, Replies) {
         let mut commands = Vec::new();
         let mut replies = Vec::new();
         let mut bytes = 0;
@@ -126,7 +157,14 @@ impl Gatherer {
         }
         // Time in the log never runs backwards, whatever the clocks of successive leaders say.
         self.last_ns = core.clock.now_ns(self.last_ns.max(core.replica.now_ns()));
-        (Batch { now_ns: self.last_ns, entropy: rand::random(), commands }, replies)
+        (
+            Batch {
+                now_ns: self.last_ns,
+                entropy: rand::random(),
+                commands,
+            },
+            replies,
+        )
     }
 }
 
@@ -169,14 +207,24 @@ async fn submit(core: &Arc<Core>, batch: Batch, replies: Replies, slot: OwnedSem
 async fn leadership_ends(core: &Core, term: u64) {
     let mut leadership = core.leadership.subscribe();
     // The sender lives as long as the core.
-    drop(leadership.wait_for(|now| !now.is_leader || now.term != term).await);
+    drop(
+        leadership
+            .wait_for(|now| !now.is_leader || now.term != term)
+            .await,
+    );
 }
 
 fn hand_out(core: &Core, applied: Applied, replies: Replies) {
     if applied.0.len() != replies.len() {
         let message = format!("{} outcomes of {} commands", applied.0.len(), replies.len());
         tracing::error!("{message}");
-        return refuse(replies, &RpcError { code: ErrorCode::Internal, ..indeterminate(core, &message) });
+        return refuse(
+            replies,
+            &RpcError {
+                code: ErrorCode::Internal,
+                ..indeterminate(core, &message)
+            },
+        );
     }
     for (reply, outcome) in replies.into_iter().zip(applied.0) {
         // The caller may have given up.
@@ -192,12 +240,27 @@ fn refuse(replies: Replies, error: &RpcError) {
 
 /// Proposes the commands that give the cluster its id and its first settings. Bypasses the queue, because nothing else
 /// is proposed before that.
-pub(crate) async fn name_cluster(core: &Core, raft: &Raft, commands: Vec<Command>) -> Result<(), String> {
+pub(crate) async fn name_cluster(
+    core: &Core,
+    raft: &Raft,
+    commands: Vec<Command>,
+) -> Result<(), String> {
     let now_ns = core.clock.now_ns(core.replica.now_ns());
-    let batch = Batch { now_ns, entropy: rand::random(), commands };
-    let answer = raft.client_write_ff(Arc::new(batch)).await.map_err(|e| e.to_string())?;
-    let answer = tokio::time::timeout(DEADLINE, answer).await.map_err(|e| e.to_string())?;
-    let written = answer.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+    let batch = Batch {
+        now_ns,
+        entropy: rand::random(),
+        commands,
+    };
+    let answer = raft
+        .client_write_ff(Arc::new(batch))
+        .await
+        .map_err(|e| e.to_string())?;
+    let answer = tokio::time::timeout(DEADLINE, answer)
+        .await
+        .map_err(|e| e.to_string())?;
+    let written = answer
+        .map_err(|e| e.to_string())?
+        .map_err(|e| e.to_string())?;
     match written.data.0.into_iter().next() {
         Some(Ok(_)) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -206,5 +269,8 @@ pub(crate) async fn name_cluster(core: &Core, raft: &Raft, commands: Vec<Command
 
 /// Triggers a snapshot.
 pub(crate) async fn trigger_snapshot(raft: &Raft) -> Result<(), RpcError> {
-    raft.trigger().snapshot().await.map_err(|e| RpcError::new(ErrorCode::Unavailable, e.to_string()))
+    raft.trigger()
+        .snapshot()
+        .await
+        .map_err(|e| RpcError::new(ErrorCode::Unavailable, e.to_string()))
 }

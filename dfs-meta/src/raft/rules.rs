@@ -37,7 +37,9 @@ pub(crate) async fn raise(core: &Core) -> Result<u32, RpcError> {
     if in_force >= core.settings.rules {
         return Ok(in_force);
     }
-    let Some((_, membership)) = lease::leading(core) else { return Ok(in_force) };
+    let Some((_, membership)) = lease::leading(core) else {
+        return Ok(in_force);
+    };
     let asked = membership.nodes().map(|(id, node)| async move {
         if *id == core.settings.me.raft_id {
             return Some(core.settings.rules);
@@ -46,31 +48,46 @@ pub(crate) async fn raise(core: &Core) -> Result<u32, RpcError> {
     });
     // Not under the lock: a leader that is stopped can only hand over if nobody has it.
     let known: Option<Vec<u32>> = join_all(asked).await.into_iter().collect();
-    let Some(rules) = known.and_then(|known| known.into_iter().min()).filter(|rules| *rules > in_force) else {
+    let Some(rules) = known
+        .and_then(|known| known.into_iter().min())
+        .filter(|rules| *rules > in_force)
+    else {
         return Ok(in_force);
     };
     // Nobody may be added who was not asked.
-    let Ok(_change) = core.changing.try_lock() else { return Ok(in_force) };
+    let Ok(_change) = core.changing.try_lock() else {
+        return Ok(in_force);
+    };
     if lease::leading(core).is_none_or(|(_, now)| now != membership) {
         return Ok(in_force);
     }
     propose(core, Command::SetRules { rules })
         .await?
         .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
-    tracing::info!(rules, was = in_force, "every metadata node knows new rules for the log, which are in force now");
+    tracing::info!(
+        rules,
+        was = in_force,
+        "every metadata node knows new rules for the log, which are in force now"
+    );
     Ok(rules)
 }
 
 /// Checks that this node knows the rules of a peer in the same cluster. One that does not may be unable even to decode
 /// the entry that sets them.
 pub(super) fn check_peer(core: &Core, peer: &HelloResponse) -> Result<(), StoreError> {
-    let (found, known) = (peer.rules, core.settings.rules);
-    if found > known { Err(StoreError::Rules { found, known }) } else { Ok(()) }
+    let found = peer.rules;
+    let known = core.settings.rules;
+    if found > known {
+        Err(StoreError::Rules { found, known })
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks that a node that is to take part knows the rules in force.
 pub(super) fn check_candidate(core: &Core, candidate: &HelloResponse) -> Result<(), RpcError> {
-    let (needed, known) = (core.replica.peek(State::rules), candidate.rules_max.max(1));
+    let needed = core.replica.peek(State::rules);
+    let known = candidate.rules_max.max(1);
     if known >= needed {
         return Ok(());
     }

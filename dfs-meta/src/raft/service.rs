@@ -13,8 +13,8 @@ use dfs_proto::{
     status::RpcError,
     transport::check_address,
     v1::{
-        HelloMember, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest, SnapshotPart,
-        raft_service_server::RaftService, raft_service_server::RaftServiceServer,
+        HelloMember, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest,
+        SnapshotPart, raft_service_server::RaftService, raft_service_server::RaftServiceServer,
     },
 };
 use openraft::{
@@ -50,7 +50,10 @@ pub struct Service {
 
 impl Service {
     pub(crate) fn new(core: Arc<Core>, snapshots: Arc<SnapshotDir>) -> Self {
-        Self { core, receiver: Arc::new(Receiver::new(snapshots)) }
+        Self {
+            core,
+            receiver: Arc::new(Receiver::new(snapshots)),
+        }
     }
 
     /// The service in the form that a gRPC server takes.
@@ -72,15 +75,21 @@ impl Service {
             return Err(RpcError::new(ErrorCode::Incompatible, message));
         }
         if request.target != me.raft_id {
-            let message =
-                format!("this is {} (raft id {}), the message is for raft id {}", me.name, me.raft_id, request.target);
+            let message = format!(
+                "this is {} (raft id {}), the message is for raft id {}",
+                me.name, me.raft_id, request.target
+            );
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
         if let Some(ours) = self.core.cluster.get()
             && request.cluster_id != ours.as_bytes()
         {
-            let theirs = ClusterId::from_slice(&request.cluster_id).map_or("(none)".into(), |id| id.to_string());
-            let message = format!("{} is of cluster {ours}, the message is of cluster {theirs}", me.name);
+            let theirs = ClusterId::from_slice(&request.cluster_id)
+                .map_or("(none)".into(), |id| id.to_string());
+            let message = format!(
+                "{} is of cluster {ours}, the message is of cluster {theirs}",
+                me.name
+            );
             return Err(RpcError::new(ErrorCode::WrongCluster, message));
         }
         let epoch = self.core.cluster.epoch();
@@ -103,8 +112,12 @@ impl Service {
     /// Checks whether this node may vote. It refuses for a while after its start, to protect the lease of a leader.
     /// With `handover`, that leader has given up its lease.
     fn may_vote(&self, handover: bool) -> Result<(), RpcError> {
-        let refuse =
-            |why: &str| Err(RpcError::new(ErrorCode::Unavailable, format!("{} {why}", self.core.settings.me.name)));
+        let refuse = |why: &str| {
+            Err(RpcError::new(
+                ErrorCode::Unavailable,
+                format!("{} {why}", self.core.settings.me.name),
+            ))
+        };
         if *self.core.phase.borrow() != Phase::Member {
             return refuse("does not vote before it has caught up");
         }
@@ -118,11 +131,21 @@ impl Service {
         let core = &self.core;
         let me = &core.settings.me;
         let mut hello = HelloResponse {
-            cluster_id: core.cluster.get().map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default(),
+            cluster_id: core
+                .cluster
+                .get()
+                .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+                .unwrap_or_default(),
             raft_id: me.raft_id,
             name: me.name.clone(),
             initialized: core.cluster.get().is_some(),
-            leader: core.leadership.borrow().leader.as_ref().map(|leader| leader.address.clone()).unwrap_or_default(),
+            leader: core
+                .leadership
+                .borrow()
+                .leader
+                .as_ref()
+                .map(|leader| leader.address.clone())
+                .unwrap_or_default(),
             epoch: core.cluster.epoch(),
             address: me.address.clone(),
             ready: *core.phase.borrow() == Phase::Member,
@@ -132,17 +155,22 @@ impl Service {
             rules_max: core.settings.rules,
             ..HelloResponse::default()
         };
-        let Some(raft) = core.raft.get() else { return hello };
+        let Some(raft) = core.raft.get() else {
+            return hello;
+        };
         let state = raft.with_raft_state(|state| {
-            let (effective, committed) =
-                (state.membership_state.effective().clone(), state.membership_state.committed().clone());
+            let effective = state.membership_state.effective().clone();
+            let committed = state.membership_state.committed().clone();
             (*state.vote_ref(), effective, committed)
         });
-        let Ok((vote, effective, committed)) = state.await else { return hello };
+        let Ok((vote, effective, committed)) = state.await else {
+            return hello;
+        };
         let last = core.log.last_index().unwrap_or(0);
         // Before the first leader, the log has only the membership at index 0, which is the same on every node.
         hello.initialized |= vote.committed || last > 0;
-        (hello.term, hello.last_log_index) = (vote.leader_id.term, last);
+        hello.term = vote.leader_id.term;
+        hello.last_log_index = last;
         let id = asking.raft_id;
         hello.member = effective.voter_ids().any(|voter| voter == id);
         // Until a change is committed, the asking node must not conclude that it was removed.
@@ -161,13 +189,19 @@ impl Service {
                 voter: is_voter(*id),
             })
             .collect();
-        if let Some(node) = effective.get_node(&id).filter(|node| node.name == asking.name)
+        if let Some(node) = effective
+            .get_node(&id)
+            .filter(|node| node.name == asking.name)
             && asking.established
             && asking.cluster_id == hello.cluster_id
             && asking.epoch == hello.epoch
             && check_address(&asking.address).is_ok()
         {
-            let claim = Claim { process: asking.process, address: &asking.address, recorded: &asking.recorded };
+            let claim = Claim {
+                process: asking.process,
+                address: &asking.address,
+                recorded: &asking.recorded,
+            };
             hello.rival = recognize(core, id, node, claim).await.unwrap_or_default();
         }
         hello.leading = core.serving().is_ok() && core.lease.renew(core).await.is_ok();
@@ -185,20 +219,26 @@ fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
     let local = raft.metrics().borrow().current_term;
     let term = vote.leader_id.term;
     if term.saturating_sub(local) > MAX_TERM_JUMP {
-        let message = format!("cannot accept term {term}: it is implausibly far ahead of the local term {local}");
+        let message = format!(
+            "cannot accept term {term}: it is implausibly far ahead of the local term {local}"
+        );
         return Err(RpcError::new(ErrorCode::InvalidArgument, message));
     }
     Ok(())
 }
 
 fn decode<T: DeserializeOwned>(payload: &Bytes) -> Result<T, RpcError> {
-    decode_whole(payload).map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
+    decode_whole(payload)
+        .map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
 }
 
 fn reply<T: Serialize>(answer: &T) -> Result<Response<RaftReply>, Status> {
     let payload = postcard::to_allocvec(answer)
         .map_err(|e| Status::from(RpcError::new(ErrorCode::Internal, format!("answer: {e}"))))?;
-    Ok(Response::new(RaftReply { payload: payload.into(), vote_silence_ms: 0 }))
+    Ok(Response::new(RaftReply {
+        payload: payload.into(),
+        vote_silence_ms: 0,
+    }))
 }
 
 fn stopped(error: impl ToString) -> RpcError {
@@ -207,12 +247,18 @@ fn stopped(error: impl ToString) -> RpcError {
 
 #[tonic::async_trait]
 impl RaftService for Service {
-    async fn append_entries(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
+    async fn append_entries(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<RaftReply>, Status> {
         let request = request.into_inner();
         let raft = self.check(&request)?;
         let rpc: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
         check_term(raft, &rpc.vote)?;
-        let answer = raft.append_entries(rpc).await.map_err(|e: RaftError<RaftId>| stopped(e))?;
+        let answer = raft
+            .append_entries(rpc)
+            .await
+            .map_err(|e: RaftError<RaftId>| stopped(e))?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.core.heard_ns.store(boot_now_ns(), Ordering::Release);
         }
@@ -231,30 +277,47 @@ impl RaftService for Service {
         if request.handover {
             handover::let_go(raft, rpc.vote).await?;
         }
-        let answer = raft.vote(rpc).await.map_err(|e: RaftError<RaftId>| stopped(e))?;
+        let answer = raft
+            .vote(rpc)
+            .await
+            .map_err(|e: RaftError<RaftId>| stopped(e))?;
         if answer.vote_granted {
             // If this node leads, no promise kept it from voting. So its lease ends here, before the other node can be
             // elected.
             let until = answer.vote.leader_id.term;
             let ended = |term| (term <= until).then_some(0);
-            let _ = self.core.serving_term.fetch_update(Ordering::AcqRel, Ordering::Acquire, ended);
+            let _ = self
+                .core
+                .serving_term
+                .fetch_update(Ordering::AcqRel, Ordering::Acquire, ended);
         }
         reply(&answer)
     }
 
-    async fn install_snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<RaftReply>, Status> {
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotPart>>,
+    ) -> Result<Response<RaftReply>, Status> {
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.header);
-        let header = first.ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "snapshot without a header"))?;
+        let header = first.ok_or_else(|| {
+            RpcError::new(ErrorCode::InvalidArgument, "snapshot without a header")
+        })?;
         let raft = self.check(&header)?;
         let received = self.receiver.receive(&header, parts).await?;
         check_term(raft, &received.vote)?;
-        let answer = raft.install_full_snapshot(received.vote, received.snapshot).await.map_err(stopped)?;
+        let answer = raft
+            .install_full_snapshot(received.vote, received.snapshot)
+            .await
+            .map_err(stopped)?;
         drop(received.turn);
         reply(&answer)
     }
 
-    async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
+    async fn hello(
+        &self,
+        request: Request<HelloRequest>,
+    ) -> Result<Response<HelloResponse>, Status> {
         let request = request.into_inner();
         if request.look {
             self.core.look.notify_one();
@@ -262,7 +325,10 @@ impl RaftService for Service {
         Ok(Response::new(self.about_me(&request).await))
     }
 
-    async fn take_over(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
+    async fn take_over(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<RaftReply>, Status> {
         let request = request.into_inner();
         let raft = self.check(&request)?;
         self.may_vote(true)?;
@@ -272,7 +338,10 @@ impl RaftService for Service {
         reply(&())
     }
 
-    async fn pre_vote(&self, request: Request<RaftRequest>) -> Result<Response<PreVoteReply>, Status> {
+    async fn pre_vote(
+        &self,
+        request: Request<RaftRequest>,
+    ) -> Result<Response<PreVoteReply>, Status> {
         self.check(request.get_ref())?;
         let would_vote = self.may_vote(false).is_ok() && !has_leader(&self.core);
         Ok(Response::new(PreVoteReply { would_vote }))

@@ -78,7 +78,9 @@ impl Settings {
     /// be too short.
     fn random_min(&self) -> Duration {
         let wanted = self.election_min.saturating_sub(self.vote_silence());
-        wanted.max(self.heartbeat + self.heartbeat / 2).max(self.vote_silence() / 2)
+        wanted
+            .max(self.heartbeat + self.heartbeat / 2)
+            .max(self.vote_silence() / 2)
     }
 
     /// Checks the timings.
@@ -86,15 +88,23 @@ impl Settings {
     /// # Errors
     /// A message that names the options.
     pub fn check(&self) -> Result<(), String> {
-        let (heartbeat, min, max) = (self.heartbeat, self.election_min, self.election_max);
+        let heartbeat = self.heartbeat;
+        let min = self.election_min;
+        let max = self.election_max;
         if heartbeat < Duration::from_millis(10) {
-            return Err(format!("--raft-heartbeat {heartbeat:?} is too short: at least 10ms"));
+            return Err(format!(
+                "--raft-heartbeat {heartbeat:?} is too short: at least 10ms"
+            ));
         }
         if min >= max {
-            return Err(format!("--election-min {min:?} must be shorter than --election-max {max:?}"));
+            return Err(format!(
+                "--election-min {min:?} must be shorter than --election-max {max:?}"
+            ));
         }
         if max < heartbeat * 6 {
-            return Err(format!("--election-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"));
+            return Err(format!(
+                "--election-max {max:?} must be at least six times --raft-heartbeat {heartbeat:?}"
+            ));
         }
         Ok(())
     }

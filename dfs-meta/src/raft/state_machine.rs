@@ -19,7 +19,10 @@ use dfs_common::{
     ClusterId, SessionId,
     crash::{self, Point},
 };
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
+use openraft::{
+    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
+    storage::RaftStateMachine,
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
@@ -94,9 +97,16 @@ impl Replica {
         rules: u32,
     ) -> Result<Self, StoreError> {
         let restored = snapshots.newest()?;
-        let found = restored.as_ref().and_then(|(head, _)| head.meta.last_log_id).map(|id| id.index);
+        let found = restored
+            .as_ref()
+            .and_then(|(head, _)| head.meta.last_log_id)
+            .map(|id| id.index);
         if let Some(purged) = purged.filter(|purged| found < Some(*purged)) {
-            return Err(StoreError::NoSnapshot { path: path.to_owned(), purged, found: found.unwrap_or(0) });
+            return Err(StoreError::NoSnapshot {
+                path: path.to_owned(),
+                purged,
+                found: found.unwrap_or(0),
+            });
         }
         let position = restored.map_or_else(Position::default, |(head, state)| Position {
             state,
@@ -108,7 +118,14 @@ impl Replica {
         let newest_event = Arc::new(watch::Sender::new(position.state.last_event()));
         let changes = Arc::new(Changes::new());
         let now_ns = Arc::new(AtomicI64::new(position.now_ns));
-        Ok(Self { position: Arc::new(RwLock::new(position)), now_ns, snapshots, rules, newest_event, changes })
+        Ok(Self {
+            position: Arc::new(RwLock::new(position)),
+            now_ns,
+            snapshots,
+            rules,
+            newest_event,
+            changes,
+        })
     }
 
     /// Runs `f` on the state.
@@ -153,11 +170,15 @@ impl Replica {
     }
 
     fn publish_newest_event(&self, number: u64) {
-        self.newest_event.send_if_modified(|last| std::mem::replace(last, number) != number);
+        self.newest_event
+            .send_if_modified(|last| std::mem::replace(last, number) != number);
     }
 
     fn read(&self) -> Reading<'_> {
-        assert!(!READING.replace(true), "a thread reads the state once at a time");
+        assert!(
+            !READING.replace(true),
+            "a thread reads the state once at a time"
+        );
         Reading(self.position.read())
     }
 
@@ -179,14 +200,23 @@ impl Replica {
     async fn apply_beside(&self, entries: Vec<Entry>) -> std::io::Result<Vec<Applied>> {
         let mut position = {
             let now = self.read();
-            let (state, membership) = (now.state.clone(), now.membership.clone());
-            Position { state, membership, applied: now.applied, now_ns: now.now_ns, snapshot: None }
+            let state = now.state.clone();
+            let membership = now.membership.clone();
+            Position {
+                state,
+                membership,
+                applied: now.applied,
+                now_ns: now.now_ns,
+                snapshot: None,
+            }
         };
         let work = move || {
             let done = position.apply_all(entries);
             (position, done)
         };
-        let (made, done) = dfs_proto::machine::spawn_blocking(work).await.map_err(std::io::Error::other)?;
+        let (made, done) = dfs_proto::machine::spawn_blocking(work)
+            .await
+            .map_err(std::io::Error::other)?;
         let mut position = self.write();
         // A snapshot may have been written in the meantime.
         let snapshot = position.snapshot.take();
@@ -214,8 +244,8 @@ impl Replica {
             .blocking(move |dir| {
                 let (head, state) = snapshot.take()?;
                 if head.meta.last_log_id != expected.last_log_id {
-                    let (path, reason) =
-                        ("received".into(), format!("it holds {}, announced was {expected}", head.meta));
+                    let path = "received".into();
+                    let reason = format!("it holds {}, announced was {expected}", head.meta);
                     return Err(StoreError::Snapshot { path, reason });
                 }
                 dir.adopt(snapshot, &expected)?;
@@ -264,12 +294,18 @@ impl Position {
             EntryPayload::Normal(batch) => self.state.rules_after(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => self.state.rules(),
         };
-        entries.iter().map(|entry| (entry.log_id, needed(entry))).find(|(_, rules)| *rules > known)
+        entries
+            .iter()
+            .map(|entry| (entry.log_id, needed(entry)))
+            .find(|(_, rules)| *rules > known)
     }
 
     fn apply_all(&mut self, entries: Vec<Entry>) -> Done {
         let mut changed = Vec::new();
-        let applied = entries.into_iter().map(|entry| self.apply(entry, &mut changed)).collect();
+        let applied = entries
+            .into_iter()
+            .map(|entry| self.apply(entry, &mut changed))
+            .collect();
         Done { applied, changed }
     }
 
@@ -280,7 +316,11 @@ impl Position {
             EntryPayload::Normal(batch) => {
                 self.state.pass_time(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
-                Applied(self.state.apply_with_changes(&batch, |session, change| changed.push((session, change))))
+                Applied(
+                    self.state.apply_with_changes(&batch, |session, change| {
+                        changed.push((session, change))
+                    }),
+                )
             }
             EntryPayload::Membership(membership) => {
                 if membership.get_joint_config().len() > 1 {
@@ -309,16 +349,24 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let (is_long, beyond) = {
             let now = self.read();
-            (now.weight(&entries) > BLOCKING_CHUNKS_MAX, now.beyond(&entries, self.rules))
+            (
+                now.weight(&entries) > BLOCKING_CHUNKS_MAX,
+                now.beyond(&entries, self.rules),
+            )
         };
         if let Some((log_id, found)) = beyond {
             // This node would go on with another state than the others. The error stops it; with the right program, it
             // continues from here.
-            let error = StoreError::Rules { found, known: self.rules };
+            let error = StoreError::Rules {
+                found,
+                known: self.rules,
+            };
             return Err(StorageIOError::apply(log_id, &error).into());
         }
         let applied = if is_long {
-            self.apply_beside(entries).await.map_err(|e| StorageIOError::write_state_machine(&e))?
+            self.apply_beside(entries)
+                .await
+                .map_err(|e| StorageIOError::write_state_machine(&e))?
         } else {
             let mut position = self.write();
             let done = position.apply_all(entries);
@@ -337,29 +385,47 @@ impl RaftStateMachine<TypeConfig> for Replica {
             last_membership: position.membership.clone(),
             snapshot_id: format!("{index}-{:08x}", rand::random::<u32>()),
         };
-        let (now_ns, state) = (position.now_ns, position.state.clone());
+        let now_ns = position.now_ns;
+        let state = position.state.clone();
         drop(position);
-        Builder { head: Head { meta, now_ns }, state, replica: self.clone() }
+        Builder {
+            head: Head { meta, now_ns },
+            state,
+            replica: self.clone(),
+        }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
         // Only for openraft's own transfer, which is not used: the service receives snapshots, because it knows when
         // they are complete.
-        let file = self.blocking(|dir| dir.receive()?.finish().map_err(StoreError::io("snapshots"))).await;
-        file.map(Box::new).map_err(|e| StorageIOError::write_snapshot(None, &e).into())
+        let file = self
+            .blocking(|dir| dir.receive()?.finish().map_err(StoreError::io("snapshots")))
+            .await;
+        file.map(Box::new)
+            .map_err(|e| StorageIOError::write_snapshot(None, &e).into())
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<SnapshotFile>) -> Result<(), StorageError> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Box<SnapshotFile>,
+    ) -> Result<(), StorageError> {
         let installed = self.install(meta.clone(), *snapshot).await;
         installed.map_err(|e| StorageIOError::write_snapshot(Some(meta.signature()), &e).into())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let Some(meta) = self.read().snapshot.clone() else { return Ok(None) };
+        let Some(meta) = self.read().snapshot.clone() else {
+            return Ok(None);
+        };
         let wanted = meta.clone();
         let snapshot = self.blocking(move |dir| Ok(dir.get(&wanted))).await;
-        let snapshot = snapshot.map_err(|e| StorageIOError::read_snapshot(Some(meta.signature()), &e))?;
-        Ok(Some(Snapshot { meta, snapshot: Box::new(snapshot) }))
+        let snapshot =
+            snapshot.map_err(|e| StorageIOError::read_snapshot(Some(meta.signature()), &e))?;
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: Box::new(snapshot),
+        }))
     }
 }
 
@@ -379,8 +445,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let started = std::time::Instant::now();
         let meta = self.head.meta.clone();
         let snapshot = loop {
-            let (head, state) = (self.head.clone(), state.clone());
-            let written = self.replica.blocking(move |dir| dir.write(&head, &state)).await;
+            let head = self.head.clone();
+            let state = state.clone();
+            let written = self
+                .replica
+                .blocking(move |dir| dir.write(&head, &state))
+                .await;
             match written.map_err(|e| StorageIOError::write_snapshot(Some(meta.signature()), &e))? {
                 Some(snapshot) => break snapshot,
                 // An error would stop this node, and also all others whose disks are as small. Meanwhile, the log can
@@ -403,7 +473,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         // This also frees the old versions of everything that has changed in the meantime. It may take long, and this
         // thread has other tasks to serve.
         drop(dfs_proto::machine::spawn_blocking(move || drop(state)));
-        Ok(Snapshot { meta, snapshot: Box::new(snapshot) })
+        Ok(Snapshot {
+            meta,
+            snapshot: Box::new(snapshot),
+        })
     }
 }
 
@@ -433,18 +506,53 @@ mod tests {
             replicas: (1..=3).map(NodeId).collect(),
             slots: 1,
         };
-        let mutate = |seq, op| Command::Mutate { session: SessionId(1), seq, acked: 0, op };
-        let (parent, mode, uid, gid, exclusive) = (InodeId::ROOT, 0o644, 0, 0, true);
+        let mutate = |seq, op| Command::Mutate {
+            session: SessionId(1),
+            seq,
+            acked: 0,
+            op,
+        };
+        let parent = InodeId::ROOT;
+        let mode = 0o644;
+        let uid = 0;
+        let gid = 0;
+        let exclusive = true;
         let chunks: Vec<_> = (0..=BLOCKING_CHUNKS_MAX).map(chunk).collect();
         let size = chunks.len() as u64 * (4 << 20);
         vec![
-            Command::InitCluster { cluster_id: ClusterId([1; 16]), settings: Settings::default() },
+            Command::InitCluster {
+                cluster_id: ClusterId([1; 16]),
+                settings: Settings::default(),
+            },
             register(1),
             register(2),
             register(3),
-            Command::OpenSession { client_id: Uuid([9; 16]), description: String::new() },
-            mutate(1, Op::Create { parent, name: name.clone(), mode, uid, gid, exclusive, file_id }),
-            mutate(2, Op::CommitFile { file_id, size, chunks, set: SetAttr::default(), done: true }),
+            Command::OpenSession {
+                client_id: Uuid([9; 16]),
+                description: String::new(),
+            },
+            mutate(
+                1,
+                Op::Create {
+                    parent,
+                    name: name.clone(),
+                    mode,
+                    uid,
+                    gid,
+                    exclusive,
+                    file_id,
+                },
+            ),
+            mutate(
+                2,
+                Op::CommitFile {
+                    file_id,
+                    size,
+                    chunks,
+                    set: SetAttr::default(),
+                    done: true,
+                },
+            ),
             mutate(3, Op::Unlink { parent, name }),
         ]
     }
@@ -455,18 +563,41 @@ mod tests {
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
         let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let entry = |index, commands| {
-            let payload = EntryPayload::Normal(Arc::new(Batch { now_ns: 1, entropy: 0, commands }));
-            Entry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload }
+            let payload = EntryPayload::Normal(Arc::new(Batch {
+                now_ns: 1,
+                entropy: 0,
+                commands,
+            }));
+            Entry {
+                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+                payload,
+            }
         };
-        let session = || Command::OpenSession { client_id: Uuid([9; 16]), description: String::new() };
-        replica.apply([entry(1, vec![Command::SetRules { rules: RULES }])]).await.expect("known");
+        let session = || Command::OpenSession {
+            client_id: Uuid([9; 16]),
+            description: String::new(),
+        };
+        replica
+            .apply([entry(1, vec![Command::SetRules { rules: RULES }])])
+            .await
+            .expect("known");
         let before = replica.freeze();
         let set = vec![session(), Command::SetRules { rules: RULES + 1 }];
-        let error = replica.apply([entry(2, vec![session()]), entry(3, set)]).await.expect_err("unknown").to_string();
-        assert!(error.contains("by rules 3, this dfs-meta knows rules up to 2. Nothing was changed"), "{error}");
+        let error = replica
+            .apply([entry(2, vec![session()]), entry(3, set)])
+            .await
+            .expect_err("unknown")
+            .to_string();
+        assert!(
+            error.contains("by rules 3, this dfs-meta knows rules up to 2. Nothing was changed"),
+            "{error}"
+        );
         assert!(replica.freeze() == before);
         // With a program that knows them, it continues from there.
-        replica.apply([entry(2, vec![session()])]).await.expect("known");
+        replica
+            .apply([entry(2, vec![session()])])
+            .await
+            .expect("known");
         assert_eq!(replica.peek(|state| state.sessions().count()), 1);
     }
 
@@ -477,8 +608,15 @@ mod tests {
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
         let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let mut apply = async |index, now_ns, commands| {
-            let payload = EntryPayload::Normal(Arc::new(Batch { now_ns, entropy: 0, commands }));
-            let entry = Entry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload };
+            let payload = EntryPayload::Normal(Arc::new(Batch {
+                now_ns,
+                entropy: 0,
+                commands,
+            }));
+            let entry = Entry {
+                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+                payload,
+            };
             replica.apply([entry]).await.expect("applied");
             replica.peek(|state| {
                 let aged = state.aged(state.garbage(), now_ns, 60_000_000_000);
@@ -490,8 +628,14 @@ mod tests {
         assert_eq!(apply(1, start_ns, commands()).await, (1, 0));
         let corrected_ns = start_ns + 24 * HOUR_NS;
         assert_eq!(apply(2, corrected_ns, vec![Command::Recount]).await, (1, 0));
-        assert_eq!(apply(3, corrected_ns + 59_000_000_000, vec![Command::Recount]).await, (1, 0));
-        assert_eq!(apply(4, corrected_ns + 60_000_000_000, vec![Command::Recount]).await, (1, 1));
+        assert_eq!(
+            apply(3, corrected_ns + 59_000_000_000, vec![Command::Recount]).await,
+            (1, 0)
+        );
+        assert_eq!(
+            apply(4, corrected_ns + 60_000_000_000, vec![Command::Recount]).await,
+            (1, 1)
+        );
     }
 
     #[tokio::test]
@@ -501,15 +645,25 @@ mod tests {
         let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let mut alone = State::default();
         for (index, command) in (1..).zip(commands()) {
-            let batch = Arc::new(Batch { now_ns: 1_000 * index as i64, entropy: 0, commands: vec![command] });
+            let batch = Arc::new(Batch {
+                now_ns: 1_000 * index as i64,
+                entropy: 0,
+                commands: vec![command],
+            });
             let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
-            let entry = Entry { log_id, payload: EntryPayload::Normal(batch.clone()) };
+            let entry = Entry {
+                log_id,
+                payload: EntryPayload::Normal(batch.clone()),
+            };
             let is_long = replica.peek(|state| state.weight(&batch)) > BLOCKING_CHUNKS_MAX;
             assert_eq!(is_long, index >= 7, "the large file, and its removal");
             let applied = replica.apply([entry]).await.expect("applied");
             assert_eq!(applied[0].0, alone.apply(&batch));
             assert!(applied[0].0.iter().all(Result::is_ok), "{applied:?}");
-            assert_eq!((replica.applied(), replica.now_ns()), (Some(log_id), batch.now_ns));
+            assert_eq!(
+                (replica.applied(), replica.now_ns()),
+                (Some(log_id), batch.now_ns)
+            );
         }
         let bytes = |state: &State| {
             let mut bytes = Vec::new();
@@ -517,7 +671,10 @@ mod tests {
             bytes
         };
         assert!(replica.peek(bytes) == bytes(&alone));
-        assert_eq!(replica.peek(|state| state.counters().garbage_chunks), BLOCKING_CHUNKS_MAX + 1);
+        assert_eq!(
+            replica.peek(|state| state.counters().garbage_chunks),
+            BLOCKING_CHUNKS_MAX + 1
+        );
         assert_eq!(*replica.newest_event().borrow(), alone.last_event());
     }
 }

@@ -42,12 +42,19 @@ fn sessions(group: &Group, at: usize) -> usize {
 async fn a_group_of_one_forms_serves_and_comes_back() {
     let mut group = Group::start(1).await;
     let session = group.open_session().await;
-    let cluster = group.handle(0).cluster_id().expect("it is named before it serves others");
+    let cluster = group
+        .handle(0)
+        .cluster_id()
+        .expect("it is named before it serves others");
     group.stop(0).await;
     group.restart(0).await;
     assert_eq!(group.leader().await, 0);
     assert_eq!(group.handle(0).cluster_id(), Some(cluster));
-    let there = group.handle(0).read(|state| state.session(session).is_some()).await.unwrap();
+    let there = group
+        .handle(0)
+        .read(|state| state.session(session).is_some())
+        .await
+        .unwrap();
     assert!(there, "what was acknowledged is there");
     group.end().await;
 }
@@ -59,17 +66,31 @@ async fn three_nodes_elect_agree_and_replace_their_leader() {
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;
     let mut leadership = group.handle(follower).leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.leader.is_some())).await.expect("hears of the leader").unwrap();
-    let refused = open_session(group.handle(follower), Uuid::random(), "").await.unwrap_err();
+    timeout(LIMIT, leadership.wait_for(|now| now.leader.is_some()))
+        .await
+        .expect("hears of the leader")
+        .unwrap();
+    let refused = open_session(group.handle(follower), Uuid::random(), "")
+        .await
+        .unwrap_err();
     assert_eq!(refused.code, ErrorCode::NotLeader);
-    assert_eq!(refused.leader, Some(group.settings(leader).me.address), "it says who leads");
+    assert_eq!(
+        refused.leader,
+        Some(group.settings(leader).me.address),
+        "it says who leads"
+    );
     let refused = group.handle(follower).read(|_| ()).await.unwrap_err();
     assert_eq!(refused.code, ErrorCode::NotLeader);
 
     let leader = timeout(LIMIT, async {
         loop {
             let leader = group.leader().await;
-            if group.handle(leader).members().iter().all(|m| m.voter && m.reachable) {
+            if group
+                .handle(leader)
+                .members()
+                .iter()
+                .all(|m| m.voter && m.reachable)
+            {
                 return leader;
             }
             tokio::task::yield_now().await;
@@ -80,7 +101,11 @@ async fn three_nodes_elect_agree_and_replace_their_leader() {
     group.stop(leader).await;
     let next = group.leader().await;
     assert_ne!(next, leader);
-    let there = group.handle(next).read(|state| state.session(first).is_some()).await.unwrap();
+    let there = group
+        .handle(next)
+        .read(|state| state.session(first).is_some())
+        .await
+        .unwrap();
     assert!(there, "the new leader has what the old one acknowledged");
     let second = group.open_session().await;
     assert!(second > first);
@@ -103,7 +128,13 @@ async fn a_whole_group_comes_back() {
         group.restart(at).await;
     }
     let leader = group.leader().await;
-    assert!(group.handle(leader).read(|state| state.session(session).is_some()).await.unwrap());
+    assert!(
+        group
+            .handle(leader)
+            .read(|state| state.session(session).is_some())
+            .await
+            .unwrap()
+    );
     group.end().await;
 }
 
@@ -138,12 +169,21 @@ async fn a_follower_that_lags_is_sent_a_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
     let mut group = Group::start_limited(3, 8192, 64 << 10).await;
-    let damage = |path: &Path| fs::write(path, vec![0; usize::try_from(fs::metadata(path)?.len()).unwrap()]);
+    let damage = |path: &Path| {
+        fs::write(
+            path,
+            vec![0; usize::try_from(fs::metadata(path)?.len()).unwrap()],
+        )
+    };
     // Reading a directory fails, as reading a bad sector does.
     let lose = |path: &Path| fs::remove_file(path).and_then(|()| fs::create_dir(path));
     // A link to itself cannot be opened, as a file with an unreadable inode.
     let shut = |path: &Path| fs::remove_file(path).and_then(|()| symlink(path, path));
-    for spoil in [&damage as &dyn Fn(&Path) -> std::io::Result<()>, &lose, &shut] {
+    for spoil in [
+        &damage as &dyn Fn(&Path) -> std::io::Result<()>,
+        &lose,
+        &shut,
+    ] {
         loop {
             let purged = timeout(LIMIT, async {
                 loop {
@@ -161,7 +201,9 @@ async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
             group.stop(lagging).await;
             fs::remove_dir_all(group.path(lagging)).unwrap();
             let files = fs::read_dir(group.path(leader).join("snapshots")).unwrap();
-            let files = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_none());
+            let files = files
+                .map(|file| file.unwrap().path())
+                .filter(|path| path.extension().is_none());
             spoil(&files.max().unwrap()).unwrap();
             group.restart(lagging).await;
             group.joined(lagging).await;
@@ -186,7 +228,13 @@ async fn the_log_is_kept_for_a_member_that_is_being_filled() {
     // It accepts connections and says nothing.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
-    let peer = handle.core.peers.get(9, &MetaNode { name: "meta-9".into(), address });
+    let peer = handle.core.peers.get(
+        9,
+        &MetaNode {
+            name: "meta-9".into(),
+            address,
+        },
+    );
     {
         let mut filling = std::pin::pin!(peer.install(tokio_stream::pending(), LIMIT));
         assert!(futures::poll!(filling.as_mut()).is_pending());
@@ -194,7 +242,9 @@ async fn the_log_is_kept_for_a_member_that_is_being_filled() {
     }
     assert_eq!(cut(), Some(Cut::Snapshot));
     drop(silent);
-    peer.install(tokio_stream::empty(), LIMIT).await.expect_err("nobody listens there");
+    peer.install(tokio_stream::empty(), LIMIT)
+        .await
+        .expect_err("nobody listens there");
     assert_eq!(cut(), None, "the next attempt begins in a moment");
     group.end().await;
 }
@@ -203,12 +253,27 @@ async fn the_log_is_kept_for_a_member_that_is_being_filled() {
 async fn the_log_is_not_kept_for_a_member_that_refuses_snapshots() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
-    let peer = handle.core.peers.get(9, &MetaNode { name: "meta-9".into(), address: group.settings(0).me.address });
+    let peer = handle.core.peers.get(
+        9,
+        &MetaNode {
+            name: "meta-9".into(),
+            address: group.settings(0).me.address,
+        },
+    );
     for _ in 0..2 {
-        peer.hello(HelloRequest::default(), LIMIT).await.expect("it answers other calls");
-        let refused = peer.install(tokio_stream::empty(), LIMIT).await.expect_err("this is no snapshot");
+        peer.hello(HelloRequest::default(), LIMIT)
+            .await
+            .expect("it answers other calls");
+        let refused = peer
+            .install(tokio_stream::empty(), LIMIT)
+            .await
+            .expect_err("this is no snapshot");
         assert_eq!(refused.code, ErrorCode::InvalidArgument, "{refused}");
-        assert_eq!(Cut::due(&handle.core, 1 << 40, 0), Some(Cut::Snapshot), "it will refuse the next one too");
+        assert_eq!(
+            Cut::due(&handle.core, 1 << 40, 0),
+            Some(Cut::Snapshot),
+            "it will refuse the next one too"
+        );
         assert!(peer.refuses_snapshots() && !peer.is_down(), "it is there");
     }
     group.end().await;
@@ -219,23 +284,50 @@ async fn a_snapshot_that_could_not_be_used_is_refused_by_its_header() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
     let me = group.settings(0).me;
-    let peer = handle.core.peers.get(me.raft_id, &MetaNode { name: me.name, address: me.address });
+    let peer = handle.core.peers.get(
+        me.raft_id,
+        &MetaNode {
+            name: me.name,
+            address: me.address,
+        },
+    );
     let header = |id: &str| {
-        let meta = SnapshotMeta { snapshot_id: id.into(), ..SnapshotMeta::default() };
+        let meta = SnapshotMeta {
+            snapshot_id: id.into(),
+            ..SnapshotMeta::default()
+        };
         let payload = postcard::to_allocvec(&(Vote::new(1, 1), meta)).unwrap();
-        SnapshotPart { header: Some(peer.request(payload.into())), data: Bytes::new() }
+        SnapshotPart {
+            header: Some(peer.request(payload.into())),
+            data: Bytes::new(),
+        }
     };
-    let damaged = SnapshotPart { header: None, data: Bytes::from_static(b"too short") };
-    let first = peer.install(tokio_stream::iter([header("a"), damaged]), LIMIT).await.expect_err("damaged");
+    let damaged = SnapshotPart {
+        header: None,
+        data: Bytes::from_static(b"too short"),
+    };
+    let first = peer
+        .install(tokio_stream::iter([header("a"), damaged]), LIMIT)
+        .await
+        .expect_err("damaged");
     assert_eq!(first.code, ErrorCode::Io, "{first}");
     // The rest never comes, and nobody waits for it.
     let endless = tokio_stream::once(header("a")).chain(tokio_stream::pending());
     let again = peer.install(endless, LIMIT).await.expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
     // Another snapshot is received, even if it covers the same entries.
-    let longer = SnapshotPart { header: None, data: Bytes::from_static(&[7; 100]) };
-    let other = peer.install(tokio_stream::iter([header("b"), longer]), LIMIT).await.expect_err("damaged");
-    assert!(other.message.contains("does not match its trailer"), "{other}");
+    let longer = SnapshotPart {
+        header: None,
+        data: Bytes::from_static(&[7; 100]),
+    };
+    let other = peer
+        .install(tokio_stream::iter([header("b"), longer]), LIMIT)
+        .await
+        .expect_err("damaged");
+    assert!(
+        other.message.contains("does not match its trailer"),
+        "{other}"
+    );
     group.end().await;
 }
 
@@ -259,7 +351,10 @@ async fn a_log_of_few_large_entries_is_cut() {
     });
     let (bytes, status) = cut.await.expect("the log is cut");
     assert!(bytes > 0, "what is newer than the snapshot stays");
-    assert!(status.snapshot_index > 0 && status.applied_index < 8192, "{status:?}");
+    assert!(
+        status.snapshot_index > 0 && status.applied_index < 8192,
+        "{status:?}"
+    );
     group.end().await;
 }
 
@@ -275,10 +370,17 @@ async fn a_wiped_follower_is_filled_before_it_votes() {
         group.stop(wiped).await;
         fs::remove_dir_all(group.path(wiped)).unwrap();
         group.restart(wiped).await;
-        assert_ne!(*group.handle(wiped).core.phase.borrow(), Phase::Member, "not before it has caught up");
+        assert_ne!(
+            *group.handle(wiped).core.phase.borrow(),
+            Phase::Member,
+            "not before it has caught up"
+        );
         group.joined(wiped).await;
         assert_eq!(sessions(&group, wiped), sessions(&group, leader));
-        assert_eq!(group.handle(wiped).cluster_id(), group.handle(leader).cluster_id());
+        assert_eq!(
+            group.handle(wiped).cluster_id(),
+            group.handle(leader).cluster_id()
+        );
 
         // The node counts again: with it, there is a majority without the old leader.
         group.stop(leader).await;
@@ -291,7 +393,8 @@ async fn a_wiped_follower_is_filled_before_it_votes() {
 async fn a_wiped_node_does_not_help_to_elect_a_leader_that_lacks_entries() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
-    let (behind, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
+    let behind = (leader + 1) % 3;
+    let wiped = (leader + 2) % 3;
     group.stop(behind).await;
     // Acknowledged by two.
     let session = group.open_session().await;
@@ -302,10 +405,19 @@ async fn a_wiped_node_does_not_help_to_elect_a_leader_that_lacks_entries() {
     group.restart(behind).await;
     // Two of three nodes run, but one has lost the entry, and the other never had it.
     let elected = timeout(Duration::from_secs(3), group.leader()).await;
-    assert!(elected.is_err(), "node {elected:?} leads without what was acknowledged");
+    assert!(
+        elected.is_err(),
+        "node {elected:?} leads without what was acknowledged"
+    );
     group.restart(leader).await;
     let leader = group.leader().await;
-    assert!(group.handle(leader).read(|state| state.session(session).is_some()).await.unwrap());
+    assert!(
+        group
+            .handle(leader)
+            .read(|state| state.session(session).is_some())
+            .await
+            .unwrap()
+    );
     group.end().await;
 }
 
@@ -319,7 +431,11 @@ async fn register(handle: &Handle, number: u8) {
         capacity_bytes: 1,
         incarnation: 1,
     };
-    handle.propose(command).await.expect("it leads").expect("registers");
+    handle
+        .propose(command)
+        .await
+        .expect("it leads")
+        .expect("registers");
 }
 
 /// Writes a snapshot of everything so far, of a node that writes none by itself.
@@ -328,9 +444,16 @@ async fn write_snapshot(handle: &Handle) {
     let write = async {
         loop {
             let upto = handle.trigger_snapshot().await.unwrap();
-            let written = |now: &RaftMetrics<_, _>| now.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
+            let written = |now: &RaftMetrics<_, _>| {
+                now.snapshot.is_some_and(|snapshot| snapshot.index >= upto)
+            };
             // The request is ignored while another snapshot is being written.
-            if raft.wait(Some(LIMIT / 4)).metrics(written, "a snapshot").await.is_ok() {
+            if raft
+                .wait(Some(LIMIT / 4))
+                .metrics(written, "a snapshot")
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -347,13 +470,28 @@ async fn a_member_that_lost_only_its_log_does_not_start_before_it_is_rescued() {
     group.stop(0).await;
     fs::remove_dir_all(group.path(0).join("raft")).unwrap();
     for _ in 0..2 {
-        let error = group::start(group.settings(0)).await.err().expect("it may have acknowledged more").to_string();
-        assert!(error.contains("holds no log") && error.contains("`dfs-meta rescue`"), "{error}");
+        let error = group::start(group.settings(0))
+            .await
+            .err()
+            .expect("it may have acknowledged more")
+            .to_string();
+        assert!(
+            error.contains("holds no log") && error.contains("`dfs-meta rescue`"),
+            "{error}"
+        );
     }
-    rescue(&group.path(0), None, None).await.expect("the snapshot is there");
+    rescue(&group.path(0), None, None)
+        .await
+        .expect("the snapshot is there");
     group.restart(0).await;
     let leader = group.leader().await;
-    assert_eq!(group.handle(leader).read(|state| state.nodes().count()).await, Ok(1));
+    assert_eq!(
+        group
+            .handle(leader)
+            .read(|state| state.nodes().count())
+            .await,
+        Ok(1)
+    );
     group.end().await;
 }
 
@@ -362,14 +500,19 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
     let mut group = Group::start(1).await;
     group.leader().await;
     group.stop(0).await;
-    let settings = Settings { log_file_bytes: 10_000, ..group.settings(0) };
+    let settings = Settings {
+        log_file_bytes: 10_000,
+        ..group.settings(0)
+    };
     group.nodes[0] = Some(restart(settings.clone()).await);
     let handle = group.handle(group.leader().await).clone();
     register(&handle, 1).await;
     let first = group.path(0).join("raft/journal-0000000001");
     let fill = async || {
         for _ in 0..20 {
-            open_session(&handle, Uuid::random(), &"x".repeat(1000)).await.unwrap();
+            open_session(&handle, Uuid::random(), &"x".repeat(1000))
+                .await
+                .unwrap();
         }
     };
     fill().await;
@@ -389,34 +532,70 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
         fs::write(path, bytes).unwrap();
     };
     flip(&first);
-    let error = group::start(settings.clone()).await.err().expect("refused").to_string();
-    assert!(error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"), "{error}");
-    let found = remains(&group.path(0)).await.expect("the snapshot covers it");
-    assert_eq!((found.last_index, found.lost, found.damage.len()), (last, None, 1), "{found:?}");
+    let error = group::start(settings.clone())
+        .await
+        .err()
+        .expect("refused")
+        .to_string();
+    assert!(
+        error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
+        "{error}"
+    );
+    let found = remains(&group.path(0))
+        .await
+        .expect("the snapshot covers it");
+    assert_eq!(
+        (found.last_index, found.lost, found.damage.len()),
+        (last, None, 1),
+        "{found:?}"
+    );
 
     // The same with damage behind the snapshot, in a copy.
     let worse = copy(&settings, "worse");
     flip(&worse.data_dir.join("raft/journal-0000000004"));
     let found = remains(&worse.data_dir).await.expect("something is left");
     let end = found.last_index;
-    assert!(covered < end && end < last && found.lost == Some((end + 1, last)), "{covered} {last} {found:?}");
-    rescue(&worse.data_dir, None, None).await.expect("goes on before the damage");
+    assert!(
+        covered < end && end < last && found.lost == Some((end + 1, last)),
+        "{covered} {last} {found:?}"
+    );
+    rescue(&worse.data_dir, None, None)
+        .await
+        .expect("goes on before the damage");
     let node = restart(worse).await;
     let mut leadership = node.handle.leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.is_leader)).await.expect("leads").unwrap();
-    assert_eq!(node.handle.peek(|state| state.nodes().count()), 2, "the third one was lost");
+    timeout(LIMIT, leadership.wait_for(|now| now.is_leader))
+        .await
+        .expect("leads")
+        .unwrap();
+    assert_eq!(
+        node.handle.peek(|state| state.nodes().count()),
+        2,
+        "the third one was lost"
+    );
     drop(leadership);
     node.stop().await;
 
-    rescue(&group.path(0), None, None).await.expect("the snapshot covers it");
+    rescue(&group.path(0), None, None)
+        .await
+        .expect("the snapshot covers it");
     group.restart(0).await;
     let leader = group.leader().await;
-    assert_eq!(group.handle(leader).read(|state| state.nodes().count()).await, Ok(3));
+    assert_eq!(
+        group
+            .handle(leader)
+            .read(|state| state.nodes().count())
+            .await,
+        Ok(3)
+    );
     group.end().await;
 }
 
 fn copy_of(settings: &Settings, name: &str) -> Settings {
-    Settings { data_dir: settings.data_dir.with_extension(name), ..settings.clone() }
+    Settings {
+        data_dir: settings.data_dir.with_extension(name),
+        ..settings.clone()
+    }
 }
 
 /// The same node with a new copy of its data.
@@ -425,7 +604,10 @@ fn copy(settings: &Settings, name: &str) -> Settings {
     if copy.data_dir.exists() {
         fs::remove_dir_all(&copy.data_dir).unwrap();
     }
-    let copied = std::process::Command::new("cp").arg("-a").args([&settings.data_dir, &copy.data_dir]).status();
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&settings.data_dir, &copy.data_dir])
+        .status();
     assert!(copied.unwrap().success());
     copy
 }
@@ -442,7 +624,9 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
     let place = group.settings(lost).me;
     timeout(LIMIT, async {
         // For a moment, the stopped node still counts as reachable.
-        while let Err(error) = members::add(&group.handle(leader).core, place.clone(), None, &steps).await {
+        while let Err(error) =
+            members::add(&group.handle(leader).core, place.clone(), None, &steps).await
+        {
             assert_eq!(error.code, ErrorCode::NotPermitted, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -454,13 +638,25 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
     // Test both cases: another node leads, or the replacement itself.
     for heir in [None, Some(place.raft_id)] {
         if heir.is_some() {
-            timeout(LIMIT, handover::hand_over(&group.handle(leader).core, heir)).await.expect("ends").unwrap();
+            timeout(LIMIT, handover::hand_over(&group.handle(leader).core, heir))
+                .await
+                .expect("ends")
+                .unwrap();
         }
         let back = restart(copy(&kept, "first")).await;
         let why = timeout(LIMIT, back.node.failed()).await.expect("ends");
-        assert!(why.contains(&format!("another process is {} already, at {}", place.name, place.address)), "{why}");
+        assert!(
+            why.contains(&format!(
+                "another process is {} already, at {}",
+                place.name, place.address
+            )),
+            "{why}"
+        );
         back.stop().await;
-        let again = Node::start(copy_of(&kept, "first")).await.err().expect("its directory says that it is out");
+        let again = Node::start(copy_of(&kept, "first"))
+            .await
+            .err()
+            .expect("its directory says that it is out");
         assert!(again.to_string().contains("was removed"), "{again}");
     }
     // It does not get its place back while the replacement is down, either.
@@ -469,7 +665,12 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
     let leader = group.leader().await;
     group.open_session().await;
     let has_moved = timeout(Duration::from_secs(3), async {
-        while group.handle(leader).members().iter().all(|member| member.member.address != back.address()) {
+        while group
+            .handle(leader)
+            .members()
+            .iter()
+            .all(|member| member.member.address != back.address())
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
@@ -493,7 +694,10 @@ async fn a_leader_that_reaches_some_nodes_but_no_majority_resigns() {
     }
     let raft = group.handle(leader).core.raft.get().unwrap().clone();
     let resigned = |metrics: &RaftMetrics<_, _>| metrics.state != ServerState::Leader;
-    raft.wait(Some(LIMIT)).metrics(resigned, "resigns").await.unwrap();
+    raft.wait(Some(LIMIT))
+        .metrics(resigned, "resigns")
+        .await
+        .unwrap();
     group.restart((leader + 2) % 5).await;
     group.open_session().await;
     group.end().await;
@@ -507,19 +711,31 @@ async fn a_leader_without_a_majority_answers_nothing() {
     group.stop((leader + 1) % 3).await;
     group.stop((leader + 2) % 3).await;
     let mut leadership = group.handle(leader).leadership();
-    timeout(LIMIT, leadership.wait_for(|now| !now.is_leader)).await.expect("steps back").unwrap();
+    timeout(LIMIT, leadership.wait_for(|now| !now.is_leader))
+        .await
+        .expect("steps back")
+        .unwrap();
     let mut registry = metrics::Registry::default();
     let control = control::Handle::new(group.handle(leader).clone(), control::Settings::default());
     crate::metrics::register(&mut registry, group.handle(leader).clone(), control);
     let page = metrics::text(&registry).unwrap();
-    assert!(page.contains("dfs_meta_is_leader 0\n") && page.contains("dfs_meta_has_leader 0\n"), "{page}");
+    assert!(
+        page.contains("dfs_meta_is_leader 0\n") && page.contains("dfs_meta_has_leader 0\n"),
+        "{page}"
+    );
     drop(registry);
     for _ in 0..20 {
-        let read = timeout(LIMIT, group.handle(leader).read(|_| ())).await.expect("does not hang");
+        let read = timeout(LIMIT, group.handle(leader).read(|_| ()))
+            .await
+            .expect("does not hang");
         let error = read.unwrap_err();
         assert_eq!(error.code, ErrorCode::Unavailable, "{error}");
-        let opened =
-            timeout(LIMIT, open_session(group.handle(leader), Uuid::random(), "")).await.expect("does not hang");
+        let opened = timeout(
+            LIMIT,
+            open_session(group.handle(leader), Uuid::random(), ""),
+        )
+        .await
+        .expect("does not hang");
         let error = opened.unwrap_err();
         assert_eq!(error.code, ErrorCode::Unavailable, "{error}");
     }
@@ -554,7 +770,17 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
         group.hear(follower).await;
     };
     let term = group.handle(leader).leadership().borrow().term;
-    let vote = |group: &Group| group.handle(follower).core.raft.get().unwrap().metrics().borrow().vote;
+    let vote = |group: &Group| {
+        group
+            .handle(follower)
+            .core
+            .raft
+            .get()
+            .unwrap()
+            .metrics()
+            .borrow()
+            .vote
+    };
     assert_eq!(vote(&group).leader_id.term, term, "it stood for election");
     group.hear(follower).await;
     group.open_session().await;
@@ -613,7 +839,11 @@ async fn a_voter_that_restarts_with_a_shorter_election_timeout_keeps_its_promise
     };
     group.stop(leader).await;
     group.leader().await;
-    assert!(stopped.elapsed() >= promised, "a leader was elected after {:?}", stopped.elapsed());
+    assert!(
+        stopped.elapsed() >= promised,
+        "a leader was elected after {:?}",
+        stopped.elapsed()
+    );
     let core = group.handle(voter).core.clone();
     timeout(LIMIT, async {
         while core.dir.vote_silence() != core.settings.vote_silence() {
@@ -634,9 +864,15 @@ async fn commands_are_applied_in_the_order_in_which_they_came() {
     let description = "x".repeat(200);
     let proposals = (0..4000).map(|_| open_session(handle, Uuid::random(), &description));
     // Unconstrained and no more than the queue holds, so that the commands are queued in order.
-    let opened: Vec<_> =
-        tokio::task::unconstrained(join_all(proposals)).await.into_iter().map(Result::unwrap).collect();
-    assert!(opened.is_sorted(), "numbers are given in the order of the log");
+    let opened: Vec<_> = tokio::task::unconstrained(join_all(proposals))
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
+    assert!(
+        opened.is_sorted(),
+        "numbers are given in the order of the log"
+    );
     let entries = handle.status().applied_index;
     assert!(entries < 1000, "4000 commands took {entries} entries");
     group.end().await;
@@ -667,12 +903,40 @@ async fn strangers_are_refused() {
     let address = group.settings(0).me.address;
     let channel = dfs_proto::transport::connect(&address, Duration::from_secs(1)).unwrap();
     let mut client = RaftServiceClient::new(channel);
-    let good = RaftRequest { wire_version: WIRE_VERSION, target: 1, ..RaftRequest::default() };
+    let good = RaftRequest {
+        wire_version: WIRE_VERSION,
+        target: 1,
+        ..RaftRequest::default()
+    };
     for (request, code) in [
-        (RaftRequest { target: 9, ..good.clone() }, ErrorCode::WrongNode),
-        (RaftRequest { wire_version: WIRE_VERSION + 2, ..good.clone() }, ErrorCode::Incompatible),
-        (RaftRequest { cluster_id: vec![7; 16].into(), ..good.clone() }, ErrorCode::WrongCluster),
-        (RaftRequest { payload: vec![0xff; 64].into(), ..good.clone() }, ErrorCode::InvalidArgument),
+        (
+            RaftRequest {
+                target: 9,
+                ..good.clone()
+            },
+            ErrorCode::WrongNode,
+        ),
+        (
+            RaftRequest {
+                wire_version: WIRE_VERSION + 2,
+                ..good.clone()
+            },
+            ErrorCode::Incompatible,
+        ),
+        (
+            RaftRequest {
+                cluster_id: vec![7; 16].into(),
+                ..good.clone()
+            },
+            ErrorCode::WrongCluster,
+        ),
+        (
+            RaftRequest {
+                payload: vec![0xff; 64].into(),
+                ..good.clone()
+            },
+            ErrorCode::InvalidArgument,
+        ),
     ] {
         let error = RpcError::from(client.append_entries(request.clone()).await.unwrap_err());
         assert_eq!(error.code, code, "{error}");
@@ -688,15 +952,23 @@ async fn members_go_on_when_one_of_their_peers_has_formed_another_cluster() {
     let session = group.open_session().await;
     group.stop(2).await;
     let place = group.settings(2);
-    let alone = Settings { peers: vec![place.me.clone()], ..copy_of(&place, "alone") };
+    let alone = Settings {
+        peers: vec![place.me.clone()],
+        ..copy_of(&place, "alone")
+    };
     let stranger = restart(alone).await;
     let mut leadership = stranger.handle.leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.is_leader)).await.expect("forms a cluster").unwrap();
+    timeout(LIMIT, leadership.wait_for(|now| now.is_leader))
+        .await
+        .expect("forms a cluster")
+        .unwrap();
     for at in [0, 1] {
         let mut strangers = HashSet::new();
         timeout(LIMIT, async {
             while strangers.is_empty() {
-                identity::look(&group.handle(at).core, &mut strangers).await.expect("goes on");
+                identity::look(&group.handle(at).core, &mut strangers)
+                    .await
+                    .expect("goes on");
             }
         })
         .await
@@ -704,7 +976,13 @@ async fn members_go_on_when_one_of_their_peers_has_formed_another_cluster() {
         assert_eq!(strangers, [place.me.address.clone()].into());
     }
     let leader = group.leader().await;
-    assert!(group.handle(leader).read(|state| state.session(session).is_some()).await.unwrap());
+    assert!(
+        group
+            .handle(leader)
+            .read(|state| state.session(session).is_some())
+            .await
+            .unwrap()
+    );
     drop(leadership);
     stranger.stop().await;
     group.end().await;
@@ -720,7 +998,10 @@ async fn a_node_stops_when_its_peers_are_of_another_cluster() {
     groups[0].stop(2).await;
     let settings = groups[1].settings(2);
     groups[1].stop(2).await;
-    let mixed = super::Settings { data_dir: groups[0].path(2), ..settings };
+    let mixed = super::Settings {
+        data_dir: groups[0].path(2),
+        ..settings
+    };
     let node = Arc::new(Node::start(mixed).await.unwrap());
     let why = timeout(LIMIT, node.failed()).await.expect("notices");
     assert!(why.contains("cluster") && why.contains("--peers"), "{why}");

@@ -90,14 +90,24 @@ pub(crate) async fn send(
             // The cause may be the peer's disk, or a damaged file here, which would be sent again and again. Checking
             // it takes as long as sending it, so this is done once.
             if error.code == ErrorCode::Io && !refused_before {
-                blocking(move || file.head().map_err(io::Error::from)).await.map_err(SendError::Local)?;
+                blocking(move || file.head().map_err(io::Error::from))
+                    .await
+                    .map_err(SendError::Local)?;
             }
             return Err(SendError::Peer(error));
         }
     };
-    tracing::info!(peer = peer.member().name, "a metadata node that lagged has loaded a snapshot");
+    tracing::info!(
+        peer = peer.member().name,
+        "a metadata node that lagged has loaded a snapshot"
+    );
     // The peer may have another version. This node is fine.
-    let unknown = |e| SendError::Peer(RpcError::new(ErrorCode::Internal, format!("its answer to a snapshot: {e}")));
+    let unknown = |e| {
+        SendError::Peer(RpcError::new(
+            ErrorCode::Internal,
+            format!("its answer to a snapshot: {e}"),
+        ))
+    };
     decode_whole(&reply.payload).map_err(unknown)
 }
 
@@ -106,17 +116,27 @@ async fn feed(
     header: RaftRequest,
     parts: mpsc::Sender<SnapshotPart>,
 ) -> Result<(), SendError> {
-    let mut part = SnapshotPart { header: Some(header), data: Bytes::new() };
+    let mut part = SnapshotPart {
+        header: Some(header),
+        data: Bytes::new(),
+    };
     let mut offset = 0;
     loop {
         match tokio::time::timeout(STALL_MAX, parts.send(std::mem::take(&mut part))).await {
             Ok(Ok(())) => {}
             // The call ended; its answer says why.
             Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(SendError::Peer(RpcError::new(ErrorCode::TimedOut, "the snapshot is not taken"))),
+            Err(_) => {
+                return Err(SendError::Peer(RpcError::new(
+                    ErrorCode::TimedOut,
+                    "the snapshot is not taken",
+                )));
+            }
         }
         let source = file.clone();
-        let bytes = blocking(move || source.read_at(offset, PART_BYTES)).await.map_err(SendError::Local)?;
+        let bytes = blocking(move || source.read_at(offset, PART_BYTES))
+            .await
+            .map_err(SendError::Local)?;
         if bytes.is_empty() {
             return Ok(());
         }
@@ -154,7 +174,11 @@ pub(crate) struct Received {
 
 impl Receiver {
     pub(crate) fn new(dir: Arc<SnapshotDir>) -> Self {
-        Self { dir, turn: Arc::new(Semaphore::new(1)), refused: Mutex::default() }
+        Self {
+            dir,
+            turn: Arc::new(Semaphore::new(1)),
+            refused: Mutex::default(),
+        }
     }
 
     /// Receives the rest of a stream whose first part was `header`. The whole file is read here, because it may come
@@ -169,24 +193,42 @@ impl Receiver {
     ) -> Result<Received, RpcError> {
         let busy = |_| RpcError::new(ErrorCode::Unavailable, "another snapshot is being received");
         let turn = self.turn.clone().try_acquire_owned().map_err(busy)?;
-        let malformed = |e| RpcError::new(ErrorCode::InvalidArgument, format!("snapshot header: {e}"));
-        let (vote, meta): (Vote, SnapshotMeta) = decode_whole(&header.payload).map_err(malformed)?;
+        let malformed =
+            |e| RpcError::new(ErrorCode::InvalidArgument, format!("snapshot header: {e}"));
+        let (vote, meta): (Vote, SnapshotMeta) =
+            decode_whole(&header.payload).map_err(malformed)?;
         let dir = self.dir.clone();
         let free = storing(move || dir.free_bytes()).await?;
         self.check_refused(&meta, free)?;
-        let file = self.store(&meta, parts).await.inspect_err(|error| self.remember_refusal(&meta, free, error))?;
-        Ok(Received { vote, snapshot: Snapshot { meta, snapshot: Box::new(file) }, turn })
+        let file = self
+            .store(&meta, parts)
+            .await
+            .inspect_err(|error| self.remember_refusal(&meta, free, error))?;
+        Ok(Received {
+            vote,
+            snapshot: Snapshot {
+                meta,
+                snapshot: Box::new(file),
+            },
+            turn,
+        })
     }
 
-    async fn store(&self, meta: &SnapshotMeta, mut parts: Streaming<SnapshotPart>) -> Result<SnapshotFile, RpcError> {
+    async fn store(
+        &self,
+        meta: &SnapshotMeta,
+        mut parts: Streaming<SnapshotPart>,
+    ) -> Result<SnapshotFile, RpcError> {
         let dir = self.dir.clone();
         let mut incoming = storing(move || dir.receive().map_err(io::Error::from)).await?;
         loop {
             let next = tokio::time::timeout(STALL_MAX, parts.message()).await;
-            let next = next.map_err(|_| RpcError::new(ErrorCode::TimedOut, "the snapshot stopped coming"))?;
+            let next = next
+                .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the snapshot stopped coming"))?;
             let Some(part) = next? else { break };
             let dir = self.dir.clone();
-            incoming = storing(move || dir.append(&mut incoming, &part.data).map(|()| incoming)).await?;
+            incoming =
+                storing(move || dir.append(&mut incoming, &part.data).map(|()| incoming)).await?;
         }
         let announced = meta.last_log_id;
         let file = storing(move || {
@@ -200,11 +242,13 @@ impl Receiver {
         })
         .await?
         .map_err(|reason| {
-            let message = format!("this version of dfs-meta cannot read it ({reason}): upgrade this node");
+            let message =
+                format!("this version of dfs-meta cannot read it ({reason}): upgrade this node");
             RpcError::new(ErrorCode::Incompatible, message)
         })?;
         crash::point(Point::SnapshotReceived);
-        let (dir, described) = (self.dir.clone(), meta.clone());
+        let dir = self.dir.clone();
+        let described = meta.clone();
         let file = storing(move || dir.adopt(file, &described).map_err(io::Error::from)).await?;
         crash::point(Point::SnapshotAdopted);
         tracing::info!(bytes = file.length(), %meta, "received a snapshot");
@@ -216,8 +260,14 @@ impl Receiver {
         // Anything else is a matter of the connection.
         if matches!(error.code, ErrorCode::Io | ErrorCode::Incompatible) {
             tracing::error!(%error, "the snapshot of the leader cannot be used; tried again after {REFUSAL:?}");
-            let (snapshot, error) = (snapshot.snapshot_id.clone(), error.clone());
-            let refused = Refused { snapshot, at: Instant::now(), free_bytes, error };
+            let snapshot = snapshot.snapshot_id.clone();
+            let error = error.clone();
+            let refused = Refused {
+                snapshot,
+                at: Instant::now(),
+                free_bytes,
+                error,
+            };
             *self.refused.lock() = Some(refused);
         }
     }
@@ -237,10 +287,19 @@ impl Receiver {
     }
 }
 
-async fn blocking<T: Send + 'static>(f: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    dfs_proto::machine::spawn_blocking(f).await.map_err(io::Error::other).and_then(|done| done)
+async fn blocking<T: Send + 'static>(
+    f: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    dfs_proto::machine::spawn_blocking(f)
+        .await
+        .map_err(io::Error::other)
+        .and_then(|done| done)
 }
 
-async fn storing<T: Send + 'static>(f: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, RpcError> {
-    blocking(f).await.map_err(|e| RpcError::new(ErrorCode::Io, format!("snapshot: {e}")))
+async fn storing<T: Send + 'static>(
+    f: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, RpcError> {
+    blocking(f)
+        .await
+        .map_err(|e| RpcError::new(ErrorCode::Io, format!("snapshot: {e}")))
 }

@@ -35,13 +35,17 @@ pub(crate) struct Applied(pub(crate) Vec<Outcome>);
 // proposer in the same process.
 impl Serialize for Applied {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-        Err(serde::ser::Error::custom("outcomes do not leave the process"))
+        Err(serde::ser::Error::custom(
+            "outcomes do not leave the process",
+        ))
     }
 }
 
 impl<'de> Deserialize<'de> for Applied {
     fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
-        Err(serde::de::Error::custom("outcomes do not enter the process"))
+        Err(serde::de::Error::custom(
+            "outcomes do not enter the process",
+        ))
     }
 }
 

@@ -47,7 +47,8 @@ pub(super) enum Cut {
 impl Cut {
     /// `snapshot` is the last index that the newest snapshot covers.
     pub(super) fn due(core: &Core, applied: u64, snapshot: u64) -> Option<Self> {
-        let (log, bytes_max) = (&core.log, core.settings.log_bytes_max);
+        let log = &core.log;
+        let bytes_max = core.settings.log_bytes_max;
         // A member that is being filled needs the entries after its snapshot next. Without them it would need another
         // snapshot, and under load perhaps never catch up.
         if core.peers.need_log() && log.live_bytes() <= bytes_max.saturating_mul(FILLING_FACTOR) {
@@ -62,7 +63,11 @@ impl Cut {
             return None;
         }
         let is_recent = log.bytes_after(snapshot) <= bytes_max / 2;
-        Some(if is_recent { Self::Purge } else { Self::Snapshot })
+        Some(if is_recent {
+            Self::Purge
+        } else {
+            Self::Snapshot
+        })
     }
 }
 
@@ -77,7 +82,12 @@ struct Seen {
 }
 
 impl Seen {
-    fn of(core: &Core, metrics: &RaftMetrics<RaftId, MetaNode>, found: Found, confirmed: bool) -> Self {
+    fn of(
+        core: &Core,
+        metrics: &RaftMetrics<RaftId, MetaNode>,
+        found: Found,
+        confirmed: bool,
+    ) -> Self {
         let term = metrics.current_term;
         let leads = metrics.state == ServerState::Leader;
         let complete = metrics.last_applied.is_some_and(|applied| {
@@ -85,7 +95,13 @@ impl Seen {
             of_this_term && (term != found.term || applied.index >= found.last_index)
         });
         let ready = complete && core.cluster.get().is_some();
-        Self { term, leads, ready, confirmed, leader: metrics.current_leader }
+        Self {
+            term,
+            leads,
+            ready,
+            confirmed,
+            leader: metrics.current_leader,
+        }
     }
 
     fn serves(self) -> bool {
@@ -105,8 +121,13 @@ pub(crate) async fn run(core: Arc<Core>, raft: Raft, found: Found) {
         learn_cluster(&core).await;
         let (seen, failure, applied, snapshot) = {
             let metrics = metrics.borrow_and_update();
-            let failure = metrics.running_state.as_ref().err().map(ToString::to_string);
-            let (applied, snapshot) = (metrics.last_applied, metrics.snapshot);
+            let failure = metrics
+                .running_state
+                .as_ref()
+                .err()
+                .map(ToString::to_string);
+            let applied = metrics.last_applied;
+            let snapshot = metrics.snapshot;
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
             let seen = Seen::of(&core, &metrics, found, *confirmed.borrow_and_update());
             (seen, failure, index(applied), index(snapshot))
@@ -122,7 +143,11 @@ pub(crate) async fn run(core: Arc<Core>, raft: Raft, found: Found) {
             last = seen;
         }
         if let Some(cut) = Cut::due(&core, applied, snapshot)
-            && let ask = (cut, snapshot, applied / core.settings.snapshot_threshold.max(1))
+            && let ask = (
+                cut,
+                snapshot,
+                applied / core.settings.snapshot_threshold.max(1),
+            )
             && asked != Some(ask)
         {
             asked = Some(ask);
@@ -150,35 +175,51 @@ pub(crate) async fn run(core: Arc<Core>, raft: Raft, found: Found) {
 }
 
 fn publish(core: &Core, raft: &Raft, seen: Seen, last: Seen) {
-    core.serving_term.store(if seen.serves() { seen.term } else { 0 }, Ordering::Release);
+    core.serving_term
+        .store(if seen.serves() { seen.term } else { 0 }, Ordering::Release);
     let leader = seen.leader.map(|id| member(core, raft, id));
     if seen.leader != last.leader || seen.term != last.term {
         let name = leader.as_ref().map_or("none", |leader| &leader.name);
         tracing::info!(term = seen.term, leader = name, "metadata leader");
     }
     if seen.serves() != last.serves() {
-        tracing::info!(term = seen.term, serving = seen.serves(), "this node serves as the leader");
-        let (agreed, configured) = (core.replica.peek(State::settings), core.settings.cluster);
+        tracing::info!(
+            term = seen.term,
+            serving = seen.serves(),
+            "this node serves as the leader"
+        );
+        let agreed = core.replica.peek(State::settings);
+        let configured = core.settings.cluster;
         if seen.serves() && agreed.chunk_size != configured.chunk_size {
-            let (agreed, configured) = (agreed.chunk_size, configured.chunk_size);
+            let agreed = agreed.chunk_size;
+            let configured = configured.chunk_size;
             tracing::warn!(
                 agreed,
                 configured,
                 "the chunk size is fixed when a cluster is formed; the option is ignored"
             );
         } else if seen.serves() && agreed != configured {
-            let why =
-                "the options only count when a cluster is formed; `dfsctl replication set` changes these settings";
+            let why = "the options only count when a cluster is formed; `dfsctl replication set` changes these settings";
             tracing::info!(?agreed, ?configured, "{why}");
         }
     }
-    let now = Leadership { term: seen.term, is_leader: seen.serves(), leader };
-    core.leadership.send_if_modified(|was| *was != now && std::mem::replace(was, now.clone()) != now);
+    let now = Leadership {
+        term: seen.term,
+        is_leader: seen.serves(),
+        leader,
+    };
+    core.leadership
+        .send_if_modified(|was| *was != now && std::mem::replace(was, now.clone()) != now);
 }
 
 fn member(core: &Core, raft: &Raft, id: RaftId) -> Member {
     let metrics = raft.metrics();
-    let node = metrics.borrow().membership_config.membership().get_node(&id).cloned();
+    let node = metrics
+        .borrow()
+        .membership_config
+        .membership()
+        .get_node(&id)
+        .cloned();
     core.peers.member(id, node.as_ref())
 }
 
@@ -187,12 +228,18 @@ async fn learn_cluster(core: &Arc<Core>) {
     if core.cluster.get().is_some() {
         return;
     }
-    let Some(cluster) = core.replica.cluster_id() else { return };
+    let Some(cluster) = core.replica.cluster_id() else {
+        return;
+    };
     let known = core.cluster.get_or_set(cluster);
     tracing::info!(%cluster, "this node belongs to a cluster");
-    let (dir, epoch) = (core.dir.clone(), core.cluster.epoch());
+    let dir = core.dir.clone();
+    let epoch = core.cluster.epoch();
     let stamped = dfs_proto::machine::spawn_blocking(move || dir.set_cluster(known, epoch)).await;
-    if let Err(error) = stamped.map_err(|e| e.to_string()).and_then(|done| done.map_err(|e| e.to_string())) {
+    if let Err(error) = stamped
+        .map_err(|e| e.to_string())
+        .and_then(|done| done.map_err(|e| e.to_string()))
+    {
         core.fail(error);
     }
 }

@@ -7,7 +7,10 @@ use dfs_proto::{
     v1,
 };
 
-use super::{Service, drain::count_to_wire, invalid, repair::figures_to_wire, session::millis, trash::retention_ms};
+use super::{
+    Service, drain::count_to_wire, invalid, repair::figures_to_wire, session::millis,
+    trash::retention_ms,
+};
 use crate::{
     control::{Held, NodeFigures},
     fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk, Risks},
@@ -31,7 +34,11 @@ impl Service {
             .raft
             .read(|state| {
                 // Decommissioned nodes are no longer of interest.
-                let nodes: Vec<Node> = state.nodes().filter(|node| node.is_member()).cloned().collect();
+                let nodes: Vec<Node> = state
+                    .nodes()
+                    .filter(|node| node.is_member())
+                    .cloned()
+                    .collect();
                 let doomed: Vec<_> = state.doomed_on().collect();
                 (
                     state.cluster_id(),
@@ -45,19 +52,41 @@ impl Service {
             })
             .await?;
         let arriving = self.control.arriving(&state)?;
-        let Risks { by_node, unreadable } = self.risks.risks(state).await;
-        let risks: Vec<Risk> = nodes.iter().map(|node| by_node.get(&node.id).copied().unwrap_or_default()).collect();
+        let Risks {
+            by_node,
+            unreadable,
+        } = self.risks.risks(state).await;
+        let risks: Vec<Risk> = nodes
+            .iter()
+            .map(|node| by_node.get(&node.id).copied().unwrap_or_default())
+            .collect();
         let figures = self.control.figures(&nodes)?;
         let disks = self.control.disks(&nodes)?;
-        let rests = nodes.iter().map(|node| self.control.rests(node)).collect::<Result<Vec<_>, _>>()?;
+        let rests = nodes
+            .iter()
+            .map(|node| self.control.rests(node))
+            .collect::<Result<Vec<_>, _>>()?;
         let members = self.raft.members();
-        let leader = members.iter().find(|m| m.leader).map(|m| m.member.name.clone()).unwrap_or_default();
+        let leader = members
+            .iter()
+            .find(|m| m.leader)
+            .map(|m| m.member.name.clone())
+            .unwrap_or_default();
         let tunables = self.control.settings();
         let held = self.control.held()?;
-        let client = held.holder.and_then(|id| self.raft.peek(|s| s.session(id).map(|s| s.description.clone())));
+        let client = held.holder.and_then(|id| {
+            self.raft
+                .peek(|s| s.session(id).map(|s| s.description.clone()))
+        });
         let space_held = v1::SpaceHeld {
             unlisted_bytes: unlisted_bytes(&nodes, &figures, &doomed),
-            ..space_to_wire(counters, retention_ms, &held, client, doomed_to_wire(&doomed, &nodes))
+            ..space_to_wire(
+                counters,
+                retention_ms,
+                &held,
+                client,
+                doomed_to_wire(&doomed, &nodes),
+            )
         };
         let repair = self.control.repair_figures(&counters)?;
         let repair_active = repair.active;
@@ -67,7 +96,9 @@ impl Service {
             badly_spread: self.control.badly_spread()?.map(count_to_wire),
             restored: self.restored(),
             space_held: Some(space_held),
-            cluster_id: cluster_id.map(|id| id_bytes(id.as_bytes())).unwrap_or_default(),
+            cluster_id: cluster_id
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
             leader,
             members: members.into_iter().map(member_to_wire).collect(),
             nodes: nodes
@@ -122,8 +153,17 @@ impl Service {
             purged_index: status.purged_index,
             log_disk_bytes: status.log_disk_bytes,
             leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
-            cluster_id: self.raft.cluster_id().map(|id| id_bytes(id.as_bytes())).unwrap_or_default(),
-            members: self.raft.members().into_iter().map(member_to_wire).collect(),
+            cluster_id: self
+                .raft
+                .cluster_id()
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
+            members: self
+                .raft
+                .members()
+                .into_iter()
+                .map(member_to_wire)
+                .collect(),
             epoch: self.raft.epoch(),
             restored: self.restored(),
             address: status.me.address,
@@ -138,12 +178,23 @@ impl Service {
         request: v1::FileUsersRequest,
     ) -> Result<v1::FileUsersResponse, RpcError> {
         if request.versions.len() > VERSIONS_MAX {
-            return Err(invalid(format!("readers are told of {VERSIONS_MAX} versions at a time, at most")));
+            return Err(invalid(format!(
+                "readers are told of {VERSIONS_MAX} versions at a time, at most"
+            )));
         }
-        let versions: Vec<FileId> = request.versions.iter().map(|id| convert::file_id(id)).collect::<Result<_, _>>()?;
+        let versions: Vec<FileId> = request
+            .versions
+            .iter()
+            .map(|id| convert::file_id(id))
+            .collect::<Result<_, _>>()?;
         let readers = self.control.readers(&versions)?;
         let users = self.raft.read(|state| {
-            let client = |session| state.session(session).map(|s| s.description.clone()).unwrap_or_default();
+            let client = |session| {
+                state
+                    .session(session)
+                    .map(|s| s.description.clone())
+                    .unwrap_or_default()
+            };
             let writer = |(file_id, pending): (FileId, &Pending)| v1::FileWriter {
                 file_id: id_bytes(file_id.as_bytes()),
                 session_id: pending.session.0,
@@ -158,7 +209,11 @@ impl Service {
                 client: client(session),
             };
             v1::FileUsersResponse {
-                writers: state.writers_of(InodeId(request.ino)).take(USERS_MAX).map(writer).collect(),
+                writers: state
+                    .writers_of(InodeId(request.ino))
+                    .take(USERS_MAX)
+                    .map(writer)
+                    .collect(),
                 readers: readers.into_iter().take(USERS_MAX).map(reader).collect(),
             }
         });
@@ -183,14 +238,24 @@ impl Service {
         self.raft.read(|_| ()).await?;
         let restored = self.restored();
         if request.dry_run {
-            return Ok(v1::FinishRestoreResponse { was_restored: restored.is_some(), restored });
+            return Ok(v1::FinishRestoreResponse {
+                was_restored: restored.is_some(),
+                restored,
+            });
         }
         match self.control.apply(Command::FinishRestore).await {
             Ok(_) => {
-                tracing::info!("the time after the restore was ended: chunks that no version lists may be deleted");
-                Ok(v1::FinishRestoreResponse { was_restored: true, restored })
+                tracing::info!(
+                    "the time after the restore was ended: chunks that no version lists may be deleted"
+                );
+                Ok(v1::FinishRestoreResponse {
+                    was_restored: true,
+                    restored,
+                })
             }
-            Err(error) if error.code == ErrorCode::NotFound => Ok(v1::FinishRestoreResponse::default()),
+            Err(error) if error.code == ErrorCode::NotFound => {
+                Ok(v1::FinishRestoreResponse::default())
+            }
             Err(error) => Err(error),
         }
     }
@@ -200,12 +265,21 @@ impl Service {
         _: v1::TriggerSnapshotRequest,
     ) -> Result<v1::TriggerSnapshotResponse, RpcError> {
         self.raft.read(|_| ()).await?;
-        Ok(v1::TriggerSnapshotResponse { applied_index: self.raft.write_snapshot().await? })
+        Ok(v1::TriggerSnapshotResponse {
+            applied_index: self.raft.write_snapshot().await?,
+        })
     }
 }
 
 fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
-    let MemberStatus { member, leader, voter, matched_index, lag, reachable } = status;
+    let MemberStatus {
+        member,
+        leader,
+        voter,
+        matched_index,
+        lag,
+        reachable,
+    } = status;
     v1::MetaMember {
         raft_id: member.raft_id,
         name: member.name,
@@ -229,7 +303,9 @@ pub(super) fn node_to_wire(
         Admin::Draining => (v1::AdminState::Draining, 0),
         // It received copies again, because others were lost and there was no other place for them. It is needed until
         // they are gone.
-        Admin::Drained if rests.chunks > 0 && node.health != Health::Dead => (v1::AdminState::Draining, 0),
+        Admin::Drained if rests.chunks > 0 && node.health != Health::Dead => {
+            (v1::AdminState::Draining, 0)
+        }
         Admin::Drained => (v1::AdminState::Drained, 0),
         Admin::Maintenance { until_ns } => (v1::AdminState::Maintenance, until_ns),
         Admin::Decommissioned => (v1::AdminState::Decommissioned, 0),
@@ -257,11 +333,18 @@ pub(super) fn node_to_wire(
 }
 
 pub(super) fn figure_to_wire(figure: Figure) -> v1::ChunkClass {
-    v1::ChunkClass { chunks: figure.chunks, bytes: figure.bytes }
+    v1::ChunkClass {
+        chunks: figure.chunks,
+        bytes: figure.bytes,
+    }
 }
 
 fn copies_to_wire(counters: &Counters) -> Vec<v1::CopyClass> {
-    let class = |(live, figure): (u32, &Figure)| v1::CopyClass { live, chunks: figure.chunks, bytes: figure.bytes };
+    let class = |(live, figure): (u32, &Figure)| v1::CopyClass {
+        live,
+        chunks: figure.chunks,
+        bytes: figure.bytes,
+    };
     (0..).zip(&counters.by_live).map(class).collect()
 }
 
@@ -325,12 +408,24 @@ fn space_to_wire(
 /// Bytes that storage nodes hold beyond their recorded copies. Only as accurate as their reports are recent.
 fn unlisted_bytes(nodes: &[Node], figures: &[NodeFigures], doomed: &[(NodeId, DoomedOn)]) -> u64 {
     let on_node = |(node, figures): (&Node, &NodeFigures)| {
-        let doomed = doomed.iter().find(|(id, _)| *id == node.id).map_or(0, |(_, on)| on.bytes);
+        let doomed = doomed
+            .iter()
+            .find(|(id, _)| *id == node.id)
+            .map_or(0, |(_, on)| on.bytes);
         // Each chunk has a footer.
         let footers = figures.chunk_count * FOOTER_BYTES;
-        figures.used_bytes.saturating_sub(node.chunk_bytes).saturating_sub(doomed).saturating_sub(footers)
+        figures
+            .used_bytes
+            .saturating_sub(node.chunk_bytes)
+            .saturating_sub(doomed)
+            .saturating_sub(footers)
     };
-    nodes.iter().zip(figures).filter(|(node, _)| node.health != Health::Dead).map(on_node).sum()
+    nodes
+        .iter()
+        .zip(figures)
+        .filter(|(node, _)| node.health != Health::Dead)
+        .map(on_node)
+        .sum()
 }
 
 fn doomed_to_wire(doomed: &[(NodeId, DoomedOn)], nodes: &[Node]) -> Vec<v1::DoomedSpace> {

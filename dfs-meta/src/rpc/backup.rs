@@ -33,14 +33,28 @@ impl Service {
         let (state, last_index, last_term) = self.freeze_noted().await?;
         let head = self.head(&state, last_index, last_term);
         let (parts, stream) = mpsc::channel::<Part>(QUEUE_PARTS);
-        let (runtime, control) = (Handle::current(), self.control.clone());
+        let runtime = Handle::current();
+        let control = self.control.clone();
         tokio::task::spawn_blocking(move || {
-            let mut sink = Parts { parts: parts.clone(), buffer: BytesMut::new(), runtime: runtime.clone(), sent: 0 };
+            let mut sink = Parts {
+                parts: parts.clone(),
+                buffer: BytesMut::new(),
+                runtime: runtime.clone(),
+                sent: 0,
+            };
             let written = backup::write(&mut sink, &head, |out| state.write_snapshot(out));
             match written {
                 Ok(()) => {
-                    tracing::info!(last_index, inodes = head.inodes, bytes = sink.sent, "a backup was taken");
-                    control.record_event(Fact::BackupMade { index: last_index, bytes: sink.sent });
+                    tracing::info!(
+                        last_index,
+                        inodes = head.inodes,
+                        bytes = sink.sent,
+                        "a backup was taken"
+                    );
+                    control.record_event(Fact::BackupMade {
+                        index: last_index,
+                        bytes: sink.sent,
+                    });
                 }
                 Err(error) => {
                     tracing::info!(%error, "a backup was not finished");
@@ -70,9 +84,13 @@ impl Service {
     }
 
     fn head(&self, state: &State, last_index: u64, last_term: u64) -> backup::Head {
-        let (counters, settings) = (state.counters(), state.settings());
+        let counters = state.counters();
+        let settings = state.settings();
         backup::Head {
-            cluster_id: state.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
+            cluster_id: state
+                .cluster_id()
+                .map(|id| id.to_string())
+                .unwrap_or_default(),
             epoch: self.raft.epoch(),
             created_ns: unix_now_ns(),
             made_by: self.raft.status().me.name,
@@ -109,7 +127,9 @@ impl Parts {
         match self.runtime.block_on(tokio::time::timeout(STALL_MAX, sent)) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(io::Error::other("the client has gone")),
-            Err(_) => Err(io::Error::other(format!("the client took nothing for {STALL_MAX:?}"))),
+            Err(_) => Err(io::Error::other(format!(
+                "the client took nothing for {STALL_MAX:?}"
+            ))),
         }
     }
 }

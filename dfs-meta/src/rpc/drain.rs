@@ -24,24 +24,47 @@ impl Service {
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, RpcError> {
         let verb = match request.verb() {
-            v1::NodeVerb::Unspecified => return Err(invalid("no verb for a storage node".to_owned())),
+            v1::NodeVerb::Unspecified => {
+                return Err(invalid("no verb for a storage node".to_owned()));
+            }
             v1::NodeVerb::Drain => Verb::Drain,
             v1::NodeVerb::Undrain => Verb::Undrain,
             v1::NodeVerb::Maintenance => Verb::Maintenance(Duration::from_millis(request.for_ms)),
             v1::NodeVerb::EndMaintenance => Verb::EndMaintenance,
             v1::NodeVerb::Remove => Verb::Remove { lose: request.lose },
         };
-        let outlook = self.control.change_node(&request.node, verb, request.dry_run).await?;
+        let outlook = self
+            .control
+            .change_node(&request.node, verb, request.dry_run)
+            .await?;
         let id = outlook.node.id;
-        let (now, risk) = self.raft.read(|state| (state.node(id).cloned(), state.kept_risks().remove(&id))).await?;
+        let (now, risk) = self
+            .raft
+            .read(|state| (state.node(id).cloned(), state.kept_risks().remove(&id)))
+            .await?;
         let risk = risk.unwrap_or_default();
         let now = now.unwrap_or_else(|| outlook.node.clone());
         let rests = self.control.rests(&now)?;
         let figures = self.control.figures(std::slice::from_ref(&now))?;
-        let disks = self.control.disks(std::slice::from_ref(&now))?.pop().unwrap_or_default();
-        let node = figures.into_iter().next().map(|figures| node_to_wire(&now, figures, (risk, rests), &disks));
-        let (done, obstacles, warnings) = (outlook.done, outlook.obstacles.clone(), outlook.warnings.clone());
-        Ok(v1::ChangeNodeResponse { node, impact: Some(impact_to_wire(outlook)), done, obstacles, warnings })
+        let disks = self
+            .control
+            .disks(std::slice::from_ref(&now))?
+            .pop()
+            .unwrap_or_default();
+        let node = figures
+            .into_iter()
+            .next()
+            .map(|figures| node_to_wire(&now, figures, (risk, rests), &disks));
+        let done = outlook.done;
+        let obstacles = outlook.obstacles.clone();
+        let warnings = outlook.warnings.clone();
+        Ok(v1::ChangeNodeResponse {
+            node,
+            impact: Some(impact_to_wire(outlook)),
+            done,
+            obstacles,
+            warnings,
+        })
     }
 }
 
@@ -56,8 +79,17 @@ impl Service {
             v1::RebalanceVerb::Start => Some(true),
             v1::RebalanceVerb::Stop => Some(false),
         };
-        let Balance { rebalance, nodes, active, rate, badly_spread } = self.control.rebalance(run).await?;
-        let name = |id: NodeId| self.raft.peek(|state| state.node(id).map(|node| node.name.clone()));
+        let Balance {
+            rebalance,
+            nodes,
+            active,
+            rate,
+            badly_spread,
+        } = self.control.rebalance(run).await?;
+        let name = |id: NodeId| {
+            self.raft
+                .peek(|state| state.node(id).map(|node| node.name.clone()))
+        };
         let fill = |(fill, even): (Fill, bool)| v1::NodeFill {
             node_id: fill.node.0,
             name: name(fill.node).unwrap_or_default(),
@@ -80,11 +112,17 @@ impl Service {
 }
 
 pub(super) fn count_to_wire(count: Count) -> v1::SpreadCount {
-    v1::SpreadCount { chunks: count.chunks, at_ns: count.at_ns }
+    v1::SpreadCount {
+        chunks: count.chunks,
+        at_ns: count.at_ns,
+    }
 }
 
 fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {
-    paths.iter().map(|path| Bytes::copy_from_slice(path)).collect()
+    paths
+        .iter()
+        .map(|path| Bytes::copy_from_slice(path))
+        .collect()
 }
 
 fn impact_to_wire(outlook: Outlook) -> v1::NodeImpact {

@@ -17,7 +17,11 @@ impl Service {
         &self,
         request: v1::ListEventsRequest,
     ) -> Result<v1::ListEventsResponse, RpcError> {
-        if let Some(unknown) = request.kinds.iter().find(|kind| !Fact::KINDS.contains(&kind.as_str())) {
+        if let Some(unknown) = request
+            .kinds
+            .iter()
+            .find(|kind| !Fact::KINDS.contains(&kind.as_str()))
+        {
             return Err(invalid(format!(
                 "there is no kind of event {unknown:?}; there are {}",
                 Fact::KINDS.join(", ")
@@ -25,7 +29,8 @@ impl Service {
         }
         let mut newest = self.raft.newest_event();
         let mut leadership = self.raft.leadership();
-        let deadline = tokio::time::Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+        let deadline =
+            tokio::time::Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         leadership.mark_unchanged();
         loop {
             newest.mark_unchanged();
@@ -53,7 +58,8 @@ fn page(state: &State, request: &v1::ListEventsRequest) -> v1::ListEventsRespons
     let after = request.after.min(state.last_event());
     let is_wanted = |event: &&Event| {
         event.at_ns >= request.since_ns
-            && (request.kinds.is_empty() || request.kinds.iter().any(|kind| kind == event.fact.kind()))
+            && (request.kinds.is_empty()
+                || request.kinds.iter().any(|kind| kind == event.fact.kind()))
     };
     let wanted = state.events_after(after).filter(is_wanted);
     let events: Vec<v1::Event> = if request.newest {
@@ -61,11 +67,22 @@ fn page(state: &State, request: &v1::ListEventsRequest) -> v1::ListEventsRespons
         all.drain(..all.len().saturating_sub(limit));
         all.into_iter().map(|event| to_wire(state, event)).collect()
     } else {
-        wanted.take(limit).map(|event| to_wire(state, event)).collect()
+        wanted
+            .take(limit)
+            .map(|event| to_wire(state, event))
+            .collect()
     };
     let is_full = !request.newest && events.len() == limit;
-    let next = events.last().filter(|_| is_full).map_or(state.last_event(), |event| event.number);
-    v1::ListEventsResponse { events, next, oldest: state.first_event(), newest: state.last_event() }
+    let next = events
+        .last()
+        .filter(|_| is_full)
+        .map_or(state.last_event(), |event| event.number);
+    v1::ListEventsResponse {
+        events,
+        next,
+        oldest: state.first_event(),
+        newest: state.last_event(),
+    }
 }
 
 fn to_wire(state: &State, event: &Event) -> v1::Event {
@@ -79,11 +96,16 @@ fn to_wire(state: &State, event: &Event) -> v1::Event {
             Field::Number(number) => v1::event_field::Value::Number(number),
             Field::Text(text) => v1::event_field::Value::Text(text),
             Field::Node(id) => {
-                let name = state.node(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+                let name = state
+                    .node(id)
+                    .map_or_else(|| id.to_string(), |node| node.name.clone());
                 v1::event_field::Value::Text(name)
             }
         };
-        v1::EventField { key: key.to_owned(), value: Some(value) }
+        v1::EventField {
+            key: key.to_owned(),
+            value: Some(value),
+        }
     };
     v1::Event {
         number: event.number,

@@ -1,6 +1,9 @@
 //! Layouts, placements, locations and reports about bad copies.
 
-use dfs_common::{ChunkRef, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas, node::NodeState};
+use dfs_common::{
+    ChunkRef, ErrorCode, FileId, InodeId, Layout, NodeId, SessionId, layout::Replicas,
+    node::NodeState,
+};
 use dfs_proto::{
     convert::{self, layout_to_wire, replicas_to_wire},
     status::RpcError,
@@ -23,17 +26,29 @@ const LOCATIONS_MAX: usize = 4096;
 const REASON_MAX: usize = 512;
 
 impl Service {
-    pub(super) async fn handle_get_file(&self, request: v1::GetFileRequest) -> Result<v1::GetFileResponse, RpcError> {
-        let by = request.by.ok_or_else(|| invalid("a file is named by its inode or its version"))?;
+    pub(super) async fn handle_get_file(
+        &self,
+        request: v1::GetFileRequest,
+    ) -> Result<v1::GetFileResponse, RpcError> {
+        let by = request
+            .by
+            .ok_or_else(|| invalid("a file is named by its inode or its version"))?;
         match by {
             By::Ino(ino) => {
                 let ino = InodeId(ino);
-                let found = self.file(move |state| state.current_version(ino), move |state| state.layout(ino)).await?;
+                let found = self
+                    .file(
+                        move |state| state.current_version(ino),
+                        move |state| state.layout(ino),
+                    )
+                    .await?;
                 found.map_err(|code| of_inode(code, ino))
             }
             By::FileId(id) => {
                 let id = convert::file_id(&id)?;
-                let found = self.file(move |_| Some(id), move |state| state.layout_of(id)).await?;
+                let found = self
+                    .file(move |_| Some(id), move |state| state.layout_of(id))
+                    .await?;
                 found.map_err(|code| RpcError::new(code, format!("version {id}: {code}")))
             }
         }
@@ -48,7 +63,11 @@ impl Service {
         let look = move |state: &State| find(state).map(|file| file_to_wire(state, file));
         let looked = self.raft.read(|state| {
             let chunks = version(state).map_or(0, |id| state.chunks_of(id));
-            if chunks <= SHORT_CHUNKS_MAX as u64 { Ok(look(state)) } else { Err(look) }
+            if chunks <= SHORT_CHUNKS_MAX as u64 {
+                Ok(look(state))
+            } else {
+                Err(look)
+            }
         });
         let look = match looked.await? {
             Ok(found) => return Ok(found),
@@ -69,15 +88,27 @@ impl Service {
         request: v1::AllocateChunksRequest,
     ) -> Result<v1::AllocateChunksResponse, RpcError> {
         if request.count > PLACEMENTS_MAX || request.avoid.len() > AVOID_MAX {
-            return Err(invalid(format!("at most {PLACEMENTS_MAX} placements, avoiding {AVOID_MAX} nodes")));
+            return Err(invalid(format!(
+                "at most {PLACEMENTS_MAX} placements, avoiding {AVOID_MAX} nodes"
+            )));
         }
         let avoid = convert::replicas(&request.avoid);
         let session = SessionId(request.session_id);
-        let allocated = self.control.allocate(session, request.count as usize, &avoid, &request.local_host).await?;
+        let allocated = self
+            .control
+            .allocate(session, request.count as usize, &avoid, &request.local_host)
+            .await?;
         let (placements, write_quorum) = allocated;
-        let nodes = self.raft.peek(|state| addresses(state, placements.iter().flatten().copied()));
+        let nodes = self
+            .raft
+            .peek(|state| addresses(state, placements.iter().flatten().copied()));
         Ok(v1::AllocateChunksResponse {
-            placements: placements.iter().map(|p| v1::Placement { nodes: replicas_to_wire(p) }).collect(),
+            placements: placements
+                .iter()
+                .map(|p| v1::Placement {
+                    nodes: replicas_to_wire(p),
+                })
+                .collect(),
             nodes: nodes.iter().map(Into::into).collect(),
             valid_ms: millis(self.control.settings().placement_valid),
             write_quorum,
@@ -89,9 +120,15 @@ impl Service {
         request: v1::GetChunkLocationsRequest,
     ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
         if request.chunk_ids.len() > LOCATIONS_MAX {
-            return Err(invalid(format!("locations of at most {LOCATIONS_MAX} chunks in one call")));
+            return Err(invalid(format!(
+                "locations of at most {LOCATIONS_MAX} chunks in one call"
+            )));
         }
-        let ids = request.chunk_ids.iter().map(|id| convert::chunk_id(id)).collect::<Result<Vec<_>, _>>()?;
+        let ids = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<Vec<_>, _>>()?;
         self.raft
             .read(|state| {
                 let chunks: Vec<ChunkRef> = ids
@@ -102,7 +139,12 @@ impl Service {
                         chunk
                     })
                     .collect();
-                let nodes = addresses(state, chunks.iter().flat_map(|chunk| chunk.replicas.iter().copied()));
+                let nodes = addresses(
+                    state,
+                    chunks
+                        .iter()
+                        .flat_map(|chunk| chunk.replicas.iter().copied()),
+                );
                 v1::GetChunkLocationsResponse {
                     chunks: chunks.iter().map(Into::into).collect(),
                     nodes: nodes.iter().map(Into::into).collect(),
@@ -116,8 +158,18 @@ impl Service {
         request: v1::ReportCorruptionRequest,
     ) -> Result<v1::ReportCorruptionResponse, RpcError> {
         let chunk = convert::chunk_id(&request.chunk_id)?;
-        let reason = request.reason.chars().filter(|c| !c.is_control()).take(REASON_MAX).collect();
-        let bad = BadCopy { chunk, node: NodeId(request.node_id), reason, missing: request.missing };
+        let reason = request
+            .reason
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(REASON_MAX)
+            .collect();
+        let bad = BadCopy {
+            chunk,
+            node: NodeId(request.node_id),
+            reason,
+            missing: request.missing,
+        };
         self.control.bad_copy(bad).await?;
         Ok(v1::ReportCorruptionResponse {})
     }
@@ -129,13 +181,25 @@ fn file_to_wire(state: &State, file: FileLayout) -> v1::GetFileResponse {
     for chunk in chunks.iter_mut() {
         live_first(state, &mut chunk.replicas);
     }
-    let nodes = addresses(state, chunks.iter().flat_map(|chunk| chunk.replicas.iter().copied()));
-    v1::GetFileResponse { attr: attr.as_ref().map(Into::into), layout: Some(layout_to_wire(&layout, &nodes)) }
+    let nodes = addresses(
+        state,
+        chunks
+            .iter()
+            .flat_map(|chunk| chunk.replicas.iter().copied()),
+    );
+    v1::GetFileResponse {
+        attr: attr.as_ref().map(Into::into),
+        layout: Some(layout_to_wire(&layout, &nodes)),
+    }
 }
 
 /// Sorts copies by the state of their nodes, because readers try them in this order.
 fn live_first(state: &State, replicas: &mut Replicas) {
-    let rank = |id: &NodeId| state.node(*id).map_or(NodeState::Decommissioned, |node| node.state());
+    let rank = |id: &NodeId| {
+        state
+            .node(*id)
+            .map_or(NodeState::Decommissioned, |node| node.state())
+    };
     replicas.sort_by_key(|id| match rank(id) {
         NodeState::Alive => 0,
         NodeState::Draining | NodeState::Maintenance => 1,

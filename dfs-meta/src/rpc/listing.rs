@@ -38,20 +38,32 @@ impl Service {
             0 => LIST_MAX,
             limit => limit.min(LIST_MAX),
         };
-        let mut after = if request.after.is_empty() { Vec::new() } else { absolute(&request.after) };
+        let mut after = if request.after.is_empty() {
+            Vec::new()
+        } else {
+            absolute(&request.after)
+        };
         if after.len() > PATH_MAX * 256 {
             return Err(invalid("the path to go on behind is too long"));
         }
         loop {
-            let page = self.raft.read(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ)).await?;
+            let page = self
+                .raft
+                .read(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
+                .await?;
             let page = page.map_err(|code| of_path(code, &prefix))?;
             match page.resume {
                 Some(resume) if page.files.is_empty() => after = resume,
                 resume => {
                     let files = page.files.iter();
-                    let files =
-                        files.map(|(path, attr)| v1::ListedFile { path: path.clone().into(), attr: Some(attr.into()) });
-                    return Ok(v1::ListFilesResponse { files: files.collect(), end: resume.is_none() });
+                    let files = files.map(|(path, attr)| v1::ListedFile {
+                        path: path.clone().into(),
+                        attr: Some(attr.into()),
+                    });
+                    return Ok(v1::ListFilesResponse {
+                        files: files.collect(),
+                        end: resume.is_none(),
+                    });
                 }
             }
         }
@@ -96,22 +108,38 @@ struct Frame {
 }
 
 /// Lists at most `limit` files after `after`, and looks at about `budget` entries at most.
-fn list(state: &State, prefix: &[u8], after: &[u8], limit: usize, budget: usize) -> Result<Page, ErrorCode> {
-    let cut = prefix.iter().rposition(|b| *b == b'/').map_or(0, |slash| slash + 1);
+fn list(
+    state: &State,
+    prefix: &[u8],
+    after: &[u8],
+    limit: usize,
+    budget: usize,
+) -> Result<Page, ErrorCode> {
+    let cut = prefix
+        .iter()
+        .rposition(|b| *b == b'/')
+        .map_or(0, |slash| slash + 1);
     let (base, name_prefix) = prefix.split_at(cut);
-    let Some(ino) = find_directory(state, base)? else { return Ok(Page::default()) };
+    let Some(ino) = find_directory(state, base)? else {
+        return Ok(Page::default());
+    };
     let rest = match after.strip_prefix(base) {
         Some(rest) => rest,
         None if after < base => b"",
         None => return Ok(Page::default()),
     };
-    let mut frames = resume(state, Frame::new(ino, base.to_vec(), name_prefix.to_vec()), rest);
+    let mut frames = resume(
+        state,
+        Frame::new(ino, base.to_vec(), name_prefix.to_vec()),
+        rest,
+    );
     let mut page = Page::default();
     let mut left = budget;
     while let Some(frame) = frames.last_mut() {
         match frame.next() {
             Next::File(name, attr) => {
-                page.files.push(([frame.path.as_slice(), &name].concat(), attr));
+                page.files
+                    .push(([frame.path.as_slice(), &name].concat(), attr));
                 if page.files.len() == limit {
                     page.resume = page.files.last().map(|(path, _)| path.clone());
                     return Ok(page);
@@ -167,7 +195,9 @@ fn resume(state: &State, mut frame: Frame, mut rest: &[u8]) -> Vec<Frame> {
         if !name.is_empty() {
             frame.start_behind(state, name, slash.is_some());
         }
-        let child = slash.and_then(|_| directory(state, frame.ino, name)).filter(|_| frame.takes(name));
+        let child = slash
+            .and_then(|_| directory(state, frame.ino, name))
+            .filter(|_| frame.takes(name));
         let path = [frame.path.as_slice(), name, b"/"].concat();
         frames.push(frame);
         match (child, slash) {
@@ -182,7 +212,15 @@ fn resume(state: &State, mut frame: Frame, mut rest: &[u8]) -> Vec<Frame> {
 
 impl Frame {
     fn new(ino: InodeId, path: Vec<u8>, name_prefix: Vec<u8>) -> Self {
-        Self { ino, path, name_prefix, after: Vec::new(), buffer: VecDeque::new(), end: false, aside: Vec::new() }
+        Self {
+            ino,
+            path,
+            name_prefix,
+            after: Vec::new(),
+            buffer: VecDeque::new(),
+            end: false,
+            aside: Vec::new(),
+        }
     }
 
     fn takes(&self, name: &[u8]) -> bool {
@@ -232,14 +270,22 @@ impl Frame {
                 if !self.end {
                     return Next::Refill;
                 }
-                return self.aside.pop().map_or(Next::End, |(name, ino)| Next::Directory(name, ino));
+                return self
+                    .aside
+                    .pop()
+                    .map_or(Next::End, |(name, ino)| Next::Directory(name, ino));
             };
-            let sorts_before = |aside: &[u8]| name.strip_prefix(aside).is_some_and(|tail| tail.first() < Some(&b'/'));
+            let sorts_before = |aside: &[u8]| {
+                name.strip_prefix(aside)
+                    .is_some_and(|tail| tail.first() < Some(&b'/'))
+            };
             if let Some((name, ino)) = self.aside.pop_if(|(aside, _)| !sorts_before(aside)) {
                 return Next::Directory(name, ino);
             }
             let is_directory = attr.kind == FileKind::Directory;
-            let Some((name, attr)) = self.buffer.pop_front() else { continue };
+            let Some((name, attr)) = self.buffer.pop_front() else {
+                continue;
+            };
             if !is_directory {
                 return Next::File(name, attr);
             }

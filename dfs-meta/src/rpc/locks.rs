@@ -12,8 +12,13 @@ use super::{Service, invalid};
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 impl Service {
-    pub(super) async fn handle_lock(&self, request: v1::LockRequest) -> Result<v1::LockResponse, RpcError> {
-        let wire = request.lock.ok_or_else(|| invalid("a request about no lock"))?;
+    pub(super) async fn handle_lock(
+        &self,
+        request: v1::LockRequest,
+    ) -> Result<v1::LockResponse, RpcError> {
+        let wire = request
+            .lock
+            .ok_or_else(|| invalid("a request about no lock"))?;
         let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
         let conflict = match convert::lock_action(request.action)? {
             convert::LockAction::Take => self.control.take_lock(ino, lock, Duration::ZERO).await?,
@@ -24,6 +29,8 @@ impl Service {
                 None
             }
         };
-        Ok(v1::LockResponse { conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)) })
+        Ok(v1::LockResponse {
+            conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
+        })
     }
 }

@@ -19,12 +19,23 @@ use crate::{
 const STEPS_MAX: usize = 16;
 
 fn find(raft: &Handle, name: &str) -> Option<Member> {
-    raft.members().into_iter().map(|status| status.member).find(|member| member.name == name)
+    raft.members()
+        .into_iter()
+        .map(|status| status.member)
+        .find(|member| member.name == name)
 }
 
 fn removed(member: Member) -> Fact {
-    let Member { raft_id, name, address } = member;
-    Fact::MemberRemoved { raft_id, name, address }
+    let Member {
+        raft_id,
+        name,
+        address,
+    } = member;
+    Fact::MemberRemoved {
+        raft_id,
+        name,
+        address,
+    }
 }
 
 /// Longest wait until others know a new member. The client that asks for the change gives up after half a minute.
@@ -34,7 +45,8 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// they know must not all leave. Returns the time until at least one of the members that stay without `leaves` has been
 /// there for long enough.
 fn until_others_are_known(raft: &Handle, control: &control::Handle, leaves: &str) -> Duration {
-    let told_within = (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
+    let told_within =
+        (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
     let joined: BTreeMap<String, i64> = raft.peek(|state| {
         let added = state.events_after(0).filter_map(|event| match &event.fact {
             Fact::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
@@ -42,11 +54,18 @@ fn until_others_are_known(raft: &Handle, control: &control::Handle, leaves: &str
         });
         added.collect()
     });
-    let stay = raft.members().into_iter().filter(|status| status.voter && status.member.name != leaves);
+    let stay = raft
+        .members()
+        .into_iter()
+        .filter(|status| status.voter && status.member.name != leaves);
     // Members that joined before the oldest event are known everywhere. If no member stays, the change is refused for
     // that reason.
-    let since_ns = stay.map(|status| joined.get(&status.member.name).copied().unwrap_or(0)).min().unwrap_or(0);
-    let known_for = Duration::from_nanos(u64::try_from(raft.now_ns().saturating_sub(since_ns)).unwrap_or(0));
+    let since_ns = stay
+        .map(|status| joined.get(&status.member.name).copied().unwrap_or(0))
+        .min()
+        .unwrap_or(0);
+    let known_for =
+        Duration::from_nanos(u64::try_from(raft.now_ns().saturating_sub(since_ns)).unwrap_or(0));
     told_within.saturating_sub(known_for)
 }
 
@@ -56,13 +75,19 @@ impl Service {
     pub(super) fn handle_add_meta_node(
         &self,
         request: v1::AddMetaNodeRequest,
-    ) -> Result<impl Stream<Item = Result<v1::MetaChange, tonic::Status>> + Send + use<>, RpcError> {
+    ) -> Result<impl Stream<Item = Result<v1::MetaChange, tonic::Status>> + Send + use<>, RpcError>
+    {
         check_name(&request.name).map_err(invalid)?;
         check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
-        let new = Member { raft_id: raft_id(&request.name), name: request.name, address: request.address };
+        let new = Member {
+            raft_id: raft_id(&request.name),
+            name: request.name,
+            address: request.address,
+        };
         let (steps, mut progress) = mpsc::channel::<Step>(STEPS_MAX);
         let (answers, stream) = mpsc::channel(STEPS_MAX);
-        let (raft, control) = (self.raft.clone(), self.control.clone());
+        let raft = self.raft.clone();
+        let control = self.control.clone();
         tokio::spawn(async move {
             let leaves = find(&raft, &request.replaces);
             let added = new.clone();
@@ -70,10 +95,22 @@ impl Service {
             let adding = async {
                 // Dropped at the end, which ends `telling`.
                 let steps = steps;
-                let wait = replaces.map_or(Duration::ZERO, |leaves| until_others_are_known(&raft, &control, leaves));
+                let wait = replaces.map_or(Duration::ZERO, |leaves| {
+                    until_others_are_known(&raft, &control, leaves)
+                });
                 if !wait.is_zero() {
-                    let what = "waiting until storage nodes and clients know the remaining metadata nodes".to_owned();
-                    drop(steps.send(Step { what, have: 0, want: 0 }).await);
+                    let what =
+                        "waiting until storage nodes and clients know the remaining metadata nodes"
+                            .to_owned();
+                    drop(
+                        steps
+                            .send(Step {
+                                what,
+                                have: 0,
+                                want: 0,
+                            })
+                            .await,
+                    );
                     tokio::select! {
                         () = tokio::time::sleep(wait) => {}
                         () = steps.closed() => return Err(RpcError::new(ErrorCode::Unavailable, "the client has left")),
@@ -85,7 +122,12 @@ impl Service {
             let telling = async move {
                 let tell = async {
                     while let Some(Step { what, have, want }) = progress.recv().await {
-                        let change = v1::MetaChange { step: what, have_index: have, want_index: want, done: false };
+                        let change = v1::MetaChange {
+                            step: what,
+                            have_index: have,
+                            want_index: want,
+                            done: false,
+                        };
                         // A client that does not read must not stop the change.
                         drop(told.try_send(Ok(change)));
                     }
@@ -99,15 +141,28 @@ impl Service {
             };
             let (outcome, ()) = tokio::join!(adding, telling);
             if outcome.is_ok() {
-                let Member { raft_id, name, address } = added;
-                control.record_event(Fact::MemberAdded { raft_id, name, address });
-                leaves.into_iter().for_each(|member| control.record_event(removed(member)));
+                let Member {
+                    raft_id,
+                    name,
+                    address,
+                } = added;
+                control.record_event(Fact::MemberAdded {
+                    raft_id,
+                    name,
+                    address,
+                });
+                leaves
+                    .into_iter()
+                    .for_each(|member| control.record_event(removed(member)));
                 // The next change needs to know when members joined.
                 if let Err(error) = control.enter_events().await {
                     tracing::info!(%error, "a change of the membership is not in the event log");
                 }
             }
-            let last = outcome.map(|()| v1::MetaChange { done: true, ..v1::MetaChange::default() });
+            let last = outcome.map(|()| v1::MetaChange {
+                done: true,
+                ..v1::MetaChange::default()
+            });
             // This fails if the client has left.
             drop(answers.send(last.map_err(tonic::Status::from)).await);
         });
@@ -119,18 +174,21 @@ impl Service {
         request: v1::RemoveMetaNodeRequest,
     ) -> Result<v1::RemoveMetaNodeResponse, RpcError> {
         let leaves = find(&self.raft, &request.name);
-        let wait = leaves
-            .as_ref()
-            .map_or(Duration::ZERO, |_| until_others_are_known(&self.raft, &self.control, &request.name));
+        let wait = leaves.as_ref().map_or(Duration::ZERO, |_| {
+            until_others_are_known(&self.raft, &self.control, &request.name)
+        });
         if !wait.is_zero() {
-            let (name, seconds) = (&request.name, wait.as_secs() + 1);
+            let name = &request.name;
+            let seconds = wait.as_secs() + 1;
             let why = format!(
                 "the remaining metadata nodes are new, and some storage nodes and clients do not know them yet: {name} can leave in {seconds} s"
             );
             return Err(RpcError::new(ErrorCode::Unavailable, why));
         }
         let voters = self.raft.remove_member(&request.name).await?;
-        leaves.into_iter().for_each(|member| self.control.record_event(removed(member)));
+        leaves
+            .into_iter()
+            .for_each(|member| self.control.record_event(removed(member)));
         Ok(v1::RemoveMetaNodeResponse { voters })
     }
 
@@ -145,7 +203,9 @@ impl Service {
             let to = Some(request.to.as_str()).filter(|name| !name.is_empty());
             raft.hand_over(to).await
         });
-        let done = done.await.map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
+        let done = done
+            .await
+            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
         let (leader, pause) = done?;
         let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         Ok(v1::TransferLeaderResponse { leader, pause_us })

@@ -39,7 +39,8 @@ impl Service {
         request: v1::RegisterNodeRequest,
     ) -> Result<v1::RegisterNodeResponse, RpcError> {
         let cluster_id = self.cluster_id().await?;
-        if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id {
+        if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id
+        {
             return Err(RpcError::new(
                 ErrorCode::WrongCluster,
                 format!(
@@ -52,7 +53,10 @@ impl Service {
         if request.wire_version.abs_diff(WIRE_VERSION) > 1 {
             return Err(RpcError::new(
                 ErrorCode::Incompatible,
-                format!("wire version {} of the node, {WIRE_VERSION} of metadata", request.wire_version),
+                format!(
+                    "wire version {} of the node, {WIRE_VERSION} of metadata",
+                    request.wire_version
+                ),
             ));
         }
         let node = self.control.register(registration(request)?).await?;
@@ -69,7 +73,9 @@ impl Service {
         &self,
         request: v1::DeregisterNodeRequest,
     ) -> Result<v1::DeregisterNodeResponse, RpcError> {
-        self.control.deregister(NodeId(request.node_id), request.incarnation).await?;
+        self.control
+            .deregister(NodeId(request.node_id), request.incarnation)
+            .await?;
         Ok(v1::DeregisterNodeResponse {})
     }
 
@@ -93,7 +99,11 @@ impl Service {
         &self,
         request: v1::CommitChunkRequest,
     ) -> Result<v1::CommitChunkResponse, RpcError> {
-        let receipts = request.receipts.into_iter().map(receipt).collect::<Result<_, _>>()?;
+        let receipts = request
+            .receipts
+            .into_iter()
+            .map(receipt)
+            .collect::<Result<_, _>>()?;
         self.control.commit_chunks(receipts).await?;
         Ok(v1::CommitChunkResponse {})
     }
@@ -103,31 +113,50 @@ impl Service {
         request: v1::ReportRepairResultRequest,
     ) -> Result<v1::ReportRepairResultResponse, RpcError> {
         if request.outcomes.len() > OUTCOMES_MAX {
-            return Err(invalid(format!("{} outcomes in one report, at most {OUTCOMES_MAX}", request.outcomes.len())));
+            return Err(invalid(format!(
+                "{} outcomes in one report, at most {OUTCOMES_MAX}",
+                request.outcomes.len()
+            )));
         }
-        let results = request.outcomes.into_iter().map(outcome).collect::<Result<_, _>>()?;
-        self.control.repair_results(NodeId(request.node_id), results, request.arrived_bytes).await?;
+        let results = request
+            .outcomes
+            .into_iter()
+            .map(outcome)
+            .collect::<Result<_, _>>()?;
+        self.control
+            .repair_results(NodeId(request.node_id), results, request.arrived_bytes)
+            .await?;
         Ok(v1::ReportRepairResultResponse {})
     }
 
     fn orders_to_wire(&self, orders: Orders) -> v1::HeartbeatResponse {
-        let repair = orders.repair.into_iter().map(|(job, target_address)| v1::RepairJob {
-            job_id: job.id,
-            chunk_id: id_bytes(job.chunk.as_bytes()),
-            length: job.length,
-            sha256: id_bytes(&job.sha256),
-            target: job.target.0,
-            target_address,
-            lease_ms: millis(job.lease),
-            urgent: job.urgent,
-        });
+        let repair = orders
+            .repair
+            .into_iter()
+            .map(|(job, target_address)| v1::RepairJob {
+                job_id: job.id,
+                chunk_id: id_bytes(job.chunk.as_bytes()),
+                length: job.length,
+                sha256: id_bytes(&job.sha256),
+                target: job.target.0,
+                target_address,
+                lease_ms: millis(job.lease),
+                urgent: job.urgent,
+            });
         v1::HeartbeatResponse {
             register_again: orders.register_again,
             acked_seq: orders.acked_seq,
-            delete: orders.delete.iter().map(|chunk| id_bytes(chunk.as_bytes())).collect(),
+            delete: orders
+                .delete
+                .iter()
+                .map(|chunk| id_bytes(chunk.as_bytes()))
+                .collect(),
             repair: repair.collect(),
             inventory: orders.inventory.map(|page| v1::InventoryRequest {
-                after: page.after.map(|chunk| id_bytes(chunk.as_bytes())).unwrap_or_default(),
+                after: page
+                    .after
+                    .map(|chunk| id_bytes(chunk.as_bytes()))
+                    .unwrap_or_default(),
                 limit: page.limit,
                 run: page.run,
                 names_only: page.names_only,
@@ -135,7 +164,11 @@ impl Service {
             more: orders.more,
             leader_term: orders.term,
             leadership: orders.leadership,
-            confirm: orders.confirm.iter().map(|chunk| id_bytes(chunk.as_bytes())).collect(),
+            confirm: orders
+                .confirm
+                .iter()
+                .map(|chunk| id_bytes(chunk.as_bytes()))
+                .collect(),
             repair_streams: orders.streams,
             scrub: orders.scrub.map(Into::into),
             epoch: self.raft.epoch(),
@@ -153,8 +186,14 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<Registration, RpcErr
     let uuid = node_uuid(&request.node_uuid)?;
     check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
     let is_text = |text: &str| text.len() <= TEXT_MAX && !text.chars().any(char::is_control);
-    if request.name.is_empty() || !is_text(&request.name) || !is_text(&request.rack) || !is_text(&request.address) {
-        return Err(invalid(format!("a node's name, rack and address are texts of at most {TEXT_MAX} bytes")));
+    if request.name.is_empty()
+        || !is_text(&request.name)
+        || !is_text(&request.rack)
+        || !is_text(&request.address)
+    {
+        return Err(invalid(format!(
+            "a node's name, rack and address are texts of at most {TEXT_MAX} bytes"
+        )));
     }
     Ok(Registration {
         uuid,
@@ -171,7 +210,13 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<Registration, RpcErr
 fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
     let page = request
         .inventory
-        .map(|page| Ok::<_, RpcError>(Page { run: page.run, chunks: held(page.chunks)?, last: page.last }))
+        .map(|page| {
+            Ok::<_, RpcError>(Page {
+                run: page.run,
+                chunks: held(page.chunks)?,
+                last: page.last,
+            })
+        })
         .transpose()?;
     Ok(Heartbeat {
         node: NodeId(request.node_id),
@@ -187,8 +232,16 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         seq: request.inventory_seq,
         page,
         confirmed: chunk_ids(&request.confirmed)?,
-        quarantined: request.quarantined.into_iter().map(quarantined).collect::<Result<_, _>>()?,
-        notices: request.notices.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        quarantined: request
+            .quarantined
+            .into_iter()
+            .map(quarantined)
+            .collect::<Result<_, _>>()?,
+        notices: request
+            .notices
+            .into_iter()
+            .map(TryInto::try_into)
+            .collect::<Result<_, _>>()?,
         disks: disks(request.disks)?,
         scrub_order: request.scrub_order,
         inventory_due: request.inventory_due,
@@ -197,12 +250,19 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
 }
 
 fn quarantined(wire: v1::QuarantinedCopy) -> Result<Quarantined, RpcError> {
-    Ok(Quarantined { chunk: convert::chunk_id(&wire.chunk_id)?, disk: clean(&wire.disk), reason: clean(&wire.reason) })
+    Ok(Quarantined {
+        chunk: convert::chunk_id(&wire.chunk_id)?,
+        disk: clean(&wire.disk),
+        reason: clean(&wire.reason),
+    })
 }
 
 fn disks(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
     if wire.len() > DISKS_MAX {
-        return Err(invalid(format!("a node with {} disks, at most {DISKS_MAX}", wire.len())));
+        return Err(invalid(format!(
+            "a node with {} disks, at most {DISKS_MAX}",
+            wire.len()
+        )));
     }
     wire.into_iter().map(TryInto::try_into).collect()
 }
@@ -211,7 +271,11 @@ fn held(wire: Vec<v1::HeldChunk>) -> Result<Vec<Held>, RpcError> {
     wire.into_iter()
         .map(|held| {
             let chunk = convert::chunk_id(&held.chunk_id)?;
-            Ok(Held { chunk, file: convert::file_id(&held.file_id)?, length: held.length })
+            Ok(Held {
+                chunk,
+                file: convert::file_id(&held.file_id)?,
+                length: held.length,
+            })
         })
         .collect()
 }
@@ -219,10 +283,20 @@ fn held(wire: Vec<v1::HeldChunk>) -> Result<Vec<Held>, RpcError> {
 fn outcome(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
     let failure = (wire.code != 0).then(|| Cause {
         code: ErrorCode::from_wire(wire.code).unwrap_or(ErrorCode::Io),
-        message: wire.message.chars().filter(|c| !c.is_control()).take(MESSAGE_MAX).collect(),
+        message: wire
+            .message
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(MESSAGE_MAX)
+            .collect(),
     });
     let chunk = convert::chunk_id(&wire.chunk_id)?;
-    Ok(RepairResult { job: wire.job_id, chunk, target: NodeId(wire.target), failure })
+    Ok(RepairResult {
+        job: wire.job_id,
+        chunk,
+        target: NodeId(wire.target),
+        failure,
+    })
 }
 
 fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {

@@ -31,16 +31,29 @@ impl Service {
     ) -> Result<v1::RepairStatusResponse, RpcError> {
         let (limits, counters, nodes) = self
             .raft
-            .read(|state| (state.repair_limits(), state.counters(), state.nodes().cloned().collect::<Vec<Node>>()))
+            .read(|state| {
+                (
+                    state.repair_limits(),
+                    state.counters(),
+                    state.nodes().cloned().collect::<Vec<Node>>(),
+                )
+            })
             .await?;
         let figures = self.control.repair_figures(&counters)?;
-        let failures = self.control.repair_failures((request.failures_limit as usize).min(FAILURES_MAX))?;
+        let failures = self
+            .control
+            .repair_failures((request.failures_limit as usize).min(FAILURES_MAX))?;
         Ok(v1::RepairStatusResponse {
             limits: Some(limits_to_wire(limits)),
             progress: Some(figures_to_wire(figures)),
             chunks: Some(chunks_to_wire(counters)),
             failures: failures.into_iter().map(failure_to_wire).collect(),
-            nodes: self.control.repair_loads(&nodes)?.into_iter().map(load_to_wire).collect(),
+            nodes: self
+                .control
+                .repair_loads(&nodes)?
+                .into_iter()
+                .map(load_to_wire)
+                .collect(),
         })
     }
 
@@ -54,9 +67,16 @@ impl Service {
         };
         let limit = (request.limit as usize).clamp(1, QUEUE_MAX);
         if request.chunk_ids.len() > QUEUE_MAX {
-            return Err(invalid(format!("{} chunks at once, at most {QUEUE_MAX}", request.chunk_ids.len())));
+            return Err(invalid(format!(
+                "{} chunks at once, at most {QUEUE_MAX}",
+                request.chunk_ids.len()
+            )));
         }
-        let named: Vec<ChunkId> = request.chunk_ids.iter().map(|id| convert::chunk_id(id)).collect::<Result<_, _>>()?;
+        let named: Vec<ChunkId> = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<_, _>>()?;
         let (chunks, end) = match named.is_empty() {
             true => self.control.repair_queue(after, limit).await?,
             false => (self.control.chunks(&named).await?, true),
@@ -70,11 +90,22 @@ impl Service {
         };
         let (total, paths, more_paths) = self.raft.read_aside(look).await?;
         let to_wire = |queued: Queued| {
-            let path = paths.get(&queued.chunk).map(|path| path.to_vec().into()).unwrap_or_default();
-            v1::QueuedChunk { path, ..queued_to_wire(queued) }
+            let path = paths
+                .get(&queued.chunk)
+                .map(|path| path.to_vec().into())
+                .unwrap_or_default();
+            v1::QueuedChunk {
+                path,
+                ..queued_to_wire(queued)
+            }
         };
         let chunks = chunks.into_iter().map(to_wire).collect();
-        Ok(v1::RepairQueueResponse { chunks, total: total as u64, end, more_paths })
+        Ok(v1::RepairQueueResponse {
+            chunks,
+            total: total as u64,
+            end,
+            more_paths,
+        })
     }
 
     pub(super) async fn handle_repair_now(
@@ -82,10 +113,16 @@ impl Service {
         request: v1::RepairNowRequest,
     ) -> Result<v1::RepairNowResponse, RpcError> {
         if request.chunk_ids.len() > QUEUE_MAX {
-            return Err(invalid(format!("{} chunks at once, at most {QUEUE_MAX}", request.chunk_ids.len())));
+            return Err(invalid(format!(
+                "{} chunks at once, at most {QUEUE_MAX}",
+                request.chunk_ids.len()
+            )));
         }
-        let chunks: Vec<ChunkId> =
-            request.chunk_ids.iter().map(|id| convert::chunk_id(id)).collect::<Result<_, _>>()?;
+        let chunks: Vec<ChunkId> = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<_, _>>()?;
         let begun = self.control.repair_now(&chunks).await?;
         let counters = self.raft.read(|state| state.counters()).await?;
         let figures = self.control.repair_figures(&counters)?;
@@ -101,16 +138,34 @@ impl Service {
         &self,
         request: v1::SetRepairLimitsRequest,
     ) -> Result<v1::SetRepairLimitsResponse, RpcError> {
-        let v1::SetRepairLimitsRequest { streams_per_node, streams_total, bytes_per_s } = request;
-        let change = LimitChange { streams_per_node, streams_total, bytes_per_s };
+        let v1::SetRepairLimitsRequest {
+            streams_per_node,
+            streams_total,
+            bytes_per_s,
+        } = request;
+        let change = LimitChange {
+            streams_per_node,
+            streams_total,
+            bytes_per_s,
+        };
         let limits = self.control.change_repair_limits(change).await?;
-        Ok(v1::SetRepairLimitsResponse { limits: Some(limits_to_wire(limits)) })
+        Ok(v1::SetRepairLimitsResponse {
+            limits: Some(limits_to_wire(limits)),
+        })
     }
 }
 
 fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
-    let RepairLimits { streams_per_node, streams_total, bytes_per_s } = limits;
-    v1::RepairLimits { streams_per_node, streams_total, bytes_per_s }
+    let RepairLimits {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    } = limits;
+    v1::RepairLimits {
+        streams_per_node,
+        streams_total,
+        bytes_per_s,
+    }
 }
 
 pub(super) fn figures_to_wire(figures: Figures) -> v1::RepairProgress {
@@ -154,7 +209,9 @@ fn load_to_wire(load: NodeLoad) -> v1::RepairNode {
 }
 
 fn queued_to_wire(queued: Queued) -> v1::QueuedChunk {
-    let (source, target) = queued.route.map_or((0, 0), |(source, target)| (source.0, target.0));
+    let (source, target) = queued
+        .route
+        .map_or((0, 0), |(source, target)| (source.0, target.0));
     v1::QueuedChunk {
         chunk_id: id_bytes(queued.chunk.as_bytes()),
         length: queued.length,

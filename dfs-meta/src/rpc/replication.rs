@@ -10,11 +10,32 @@ impl Service {
         &self,
         request: v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, RpcError> {
-        let v1::SetReplicationRequest { replication, write_quorum, dry_run } = request;
+        let v1::SetReplicationRequest {
+            replication,
+            write_quorum,
+            dry_run,
+        } = request;
         let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
-        let (settings, prospect) = self.control.change_replication(replication, write_quorum, dry_run).await?;
-        let Settings { replication, write_quorum, .. } = settings;
-        let Prospect { copy_bytes, room_bytes, warnings } = prospect;
-        Ok(v1::SetReplicationResponse { replication, write_quorum, copy_bytes, room_bytes, warnings })
+        let (settings, prospect) = self
+            .control
+            .change_replication(replication, write_quorum, dry_run)
+            .await?;
+        let Settings {
+            replication,
+            write_quorum,
+            ..
+        } = settings;
+        let Prospect {
+            copy_bytes,
+            room_bytes,
+            warnings,
+        } = prospect;
+        Ok(v1::SetReplicationResponse {
+            replication,
+            write_quorum,
+            copy_bytes,
+            room_bytes,
+            warnings,
+        })
     }
 }

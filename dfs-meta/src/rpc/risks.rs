@@ -40,37 +40,59 @@ pub(super) struct Counting {
 
 impl Counting {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { last: watch::Sender::new(None), is_under_way: AtomicBool::new(false) })
+        Arc::new(Self {
+            last: watch::Sender::new(None),
+            is_under_way: AtomicBool::new(false),
+        })
     }
 
     /// The figures of `state`, or those that were counted last while the same nodes were silent.
     pub(super) async fn risks(self: &Arc<Self>, state: State) -> Risks {
-        let kept = Risks { by_node: state.kept_risks(), unreadable: 0 };
+        let kept = Risks {
+            by_node: state.kept_risks(),
+            unreadable: 0,
+        };
         if !state.has_silent_nodes() {
             return kept;
         }
         let silent = silent_nodes(&state);
-        let is_good =
-            |counted: &Option<Counted>| counted.as_ref().is_some_and(|counted| Instant::now() < counted.until);
+        let is_good = |counted: &Option<Counted>| {
+            counted
+                .as_ref()
+                .is_some_and(|counted| Instant::now() < counted.until)
+        };
         let mut last = self.last.subscribe();
         if !is_good(&last.borrow()) && !self.is_under_way.swap(true, Ordering::AcqRel) {
-            let (counting, begun) = (Arc::clone(self), Instant::now());
+            let counting = Arc::clone(self);
+            let begun = Instant::now();
             drop(dfs_proto::machine::spawn_blocking(move || {
                 let risks = state.risks();
                 let until = Instant::now() + FIGURES_TTL_MIN.max(begun.elapsed() * 10);
-                counting.last.send_replace(Some(Counted { until, silent: silent_nodes(&state), risks }));
+                counting.last.send_replace(Some(Counted {
+                    until,
+                    silent: silent_nodes(&state),
+                    risks,
+                }));
                 counting.is_under_way.store(false, Ordering::Release);
             }));
         }
         let waited = timeout(FIGURES_WAIT_MAX, last.wait_for(is_good)).await;
         if let Ok(Ok(counted)) = waited {
-            return counted.as_ref().map_or(kept, |counted| counted.risks.clone());
+            return counted
+                .as_ref()
+                .map_or(kept, |counted| counted.risks.clone());
         }
         let last = self.last.borrow();
-        last.as_ref().filter(|counted| counted.silent == silent).map_or(kept, |counted| counted.risks.clone())
+        last.as_ref()
+            .filter(|counted| counted.silent == silent)
+            .map_or(kept, |counted| counted.risks.clone())
     }
 }
 
 fn silent_nodes(state: &State) -> Vec<(NodeId, i64)> {
-    state.nodes().filter(|node| node.health == Health::Suspect).map(|node| (node.id, node.since_ns)).collect()
+    state
+        .nodes()
+        .filter(|node| node.health == Health::Suspect)
+        .map(|node| (node.id, node.since_ns))
+        .collect()
 }

@@ -15,10 +15,20 @@ impl Service {
         &self,
         _: v1::ScrubStatusRequest,
     ) -> Result<v1::ScrubStatusResponse, RpcError> {
-        let nodes: Vec<Node> = self.raft.read(|state| state.nodes().cloned().collect()).await?;
+        let nodes: Vec<Node> = self
+            .raft
+            .read(|state| state.nodes().cloned().collect())
+            .await?;
         let scrubs = self.control.scrubs(&nodes)?;
-        let nodes = nodes.iter().zip(scrubs).map(|(node, scrub)| node_to_wire(node, &scrub)).collect();
-        Ok(v1::ScrubStatusResponse { nodes, now_ns: unix_now_ns() })
+        let nodes = nodes
+            .iter()
+            .zip(scrubs)
+            .map(|(node, scrub)| node_to_wire(node, &scrub))
+            .collect();
+        Ok(v1::ScrubStatusResponse {
+            nodes,
+            now_ns: unix_now_ns(),
+        })
     }
 
     pub(super) async fn handle_order_scrub(
@@ -28,7 +38,10 @@ impl Service {
         let verb = scrub_verb(request.verb)?;
         let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
         let (number, told) = self.control.order_scrub(verb, &nodes).await?;
-        Ok(v1::OrderScrubResponse { number, node_ids: told.into_iter().map(|node| node.0).collect() })
+        Ok(v1::OrderScrubResponse {
+            number,
+            node_ids: told.into_iter().map(|node| node.0).collect(),
+        })
     }
 }
 

@@ -1,6 +1,8 @@
 //! The generated traits. Each call is passed on to the module of its group.
 
-use dfs_proto::v1::{self, admin_service_server::AdminService, metadata_service_server::MetadataService};
+use dfs_proto::v1::{
+    self, admin_service_server::AdminService, metadata_service_server::MetadataService,
+};
 use tonic::{Request, Response, Status};
 
 use super::Service;
@@ -8,7 +10,8 @@ use super::Service;
 /// A stream of answers.
 type Answers<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
 /// The result of a call that is answered with a stream.
-type Streaming<'future, T> = std::pin::Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'future>>;
+type Streaming<'future, T> =
+    std::pin::Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'future>>;
 
 /// Methods of a generated trait that pass the message on to the corresponding inherent method.
 macro_rules! hand_on {
@@ -100,7 +103,9 @@ impl AdminService for Service {
         Self: 'future,
     {
         Box::pin(async move {
-            let answers = self.handle_add_meta_node(request.into_inner()).map_err(Status::from)?;
+            let answers = self
+                .handle_add_meta_node(request.into_inner())
+                .map_err(Status::from)?;
             Ok(Response::new(Box::pin(answers) as Self::AddMetaNodeStream))
         })
     }
@@ -114,7 +119,10 @@ impl AdminService for Service {
         Self: 'future,
     {
         Box::pin(async move {
-            let answers = self.handle_backup(request.into_inner()).await.map_err(Status::from)?;
+            let answers = self
+                .handle_backup(request.into_inner())
+                .await
+                .map_err(Status::from)?;
             Ok(Response::new(Box::pin(answers) as Self::BackupStream))
         })
     }

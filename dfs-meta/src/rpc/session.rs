@@ -25,17 +25,32 @@ impl Service {
             .filter(|id| !id.is_zero())
             .ok_or_else(|| invalid("a client id has 16 bytes, not all zero"))?;
         if request.description.len() > DESCRIPTION_MAX {
-            return Err(invalid(format!("a client's description has at most {DESCRIPTION_MAX} bytes")));
+            return Err(invalid(format!(
+                "a client's description has at most {DESCRIPTION_MAX} bytes"
+            )));
         }
         let pins = file_ids(&request.pins)?;
         let cluster_id = self.cluster_id().await?;
         let asked_ns = self.raft.now_ns();
-        let reply = self.control.apply(Command::OpenSession { client_id, description: request.description }).await?;
+        let reply = self
+            .control
+            .apply(Command::OpenSession {
+                client_id,
+                description: request.description,
+            })
+            .await?;
         let Reply::Session { session } = reply else {
-            return Err(RpcError::new(ErrorCode::Internal, "a session was answered with something else"));
+            return Err(RpcError::new(
+                ErrorCode::Internal,
+                "a session was answered with something else",
+            ));
         };
-        let (opened_ns, settings) =
-            self.raft.peek(|state| (state.session(session).map(|found| found.opened_ns), state.settings()));
+        let (opened_ns, settings) = self.raft.peek(|state| {
+            (
+                state.session(session).map(|found| found.opened_ns),
+                state.settings(),
+            )
+        });
         // A session that existed before may have versions open that this leader does not know of.
         if opened_ns.is_some_and(|opened| opened >= asked_ns) {
             self.control.session_opened(session, pins)?;
@@ -63,7 +78,11 @@ impl Service {
             age: std::time::Duration::from_millis(request.age_ms.into()),
         };
         let session = SessionId(request.session_id);
-        let locks = request.locks.iter().map(|wire| convert::lock(session, wire)).collect::<Result<_, _>>()?;
+        let locks = request
+            .locks
+            .iter()
+            .map(|wire| convert::lock(session, wire))
+            .collect::<Result<_, _>>()?;
         let need_full = self.control.renew(session, renewal, locks).await?;
         Ok(v1::RenewSessionResponse {
             leader_term: self.control.term(),
@@ -80,7 +99,9 @@ impl Service {
     ) -> Result<v1::CloseSessionResponse, RpcError> {
         let session = SessionId(request.session_id);
         let left = self.raft.peek(|state| state.held_by_session(session));
-        self.control.apply(Command::CloseSession { session }).await?;
+        self.control
+            .apply(Command::CloseSession { session })
+            .await?;
         self.control.left_behind(left);
         self.control.session_closed(session)?;
         Ok(v1::CloseSessionResponse {})

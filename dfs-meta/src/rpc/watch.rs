@@ -33,16 +33,25 @@ fn gather_time(watchers: usize) -> Duration {
 }
 
 impl Service {
-    pub(super) async fn handle_watch(&self, request: v1::WatchRequest) -> Result<v1::WatchResponse, RpcError> {
+    pub(super) async fn handle_watch(
+        &self,
+        request: v1::WatchRequest,
+    ) -> Result<v1::WatchResponse, RpcError> {
         let session = SessionId(request.session_id);
-        let position = Position { epoch: request.epoch, number: request.number };
+        let position = Position {
+            epoch: request.epoch,
+            number: request.number,
+        };
         let begun = Instant::now();
         let deadline = begun + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         let mut newest = self.raft.newest_change();
         loop {
             newest.mark_unchanged();
             let as_of = begun.elapsed();
-            let news = self.raft.read(|_| self.raft.changes_since(position, session, CHANGES_MAX)).await?;
+            let news = self
+                .raft
+                .read(|_| self.raft.changes_since(position, session, CHANGES_MAX))
+                .await?;
             if news.is_reset || !news.changes.is_empty() || Instant::now() >= deadline {
                 return Ok(to_wire(news, as_of));
             }
@@ -59,7 +68,12 @@ impl Service {
 }
 
 fn to_wire(news: News, as_of: Duration) -> v1::WatchResponse {
-    let News { position, is_reset, changes, is_complete } = news;
+    let News {
+        position,
+        is_reset,
+        changes,
+        is_complete,
+    } = news;
     let mut answer = v1::WatchResponse {
         epoch: position.epoch,
         number: position.number,
@@ -72,7 +86,10 @@ fn to_wire(news: News, as_of: Duration) -> v1::WatchResponse {
         match change {
             Change::Inode(ino) => answer.inodes.push(ino.0),
             Change::Entry { parent, name } => {
-                answer.entries.push(v1::ChangedEntry { parent: parent.0, name: Bytes::copy_from_slice(&name) });
+                answer.entries.push(v1::ChangedEntry {
+                    parent: parent.0,
+                    name: Bytes::copy_from_slice(&name),
+                });
             }
         }
     }
@@ -85,8 +102,19 @@ mod tests {
 
     #[test]
     fn many_watchers_are_answered_less_often() {
-        for (watchers, ms) in [(0, 20), (50, 20), (100, 40), (500, 200), (5000, 200), (usize::MAX, 200)] {
-            assert_eq!(gather_time(watchers), Duration::from_millis(ms), "{watchers} watchers");
+        for (watchers, ms) in [
+            (0, 20),
+            (50, 20),
+            (100, 40),
+            (500, 200),
+            (5000, 200),
+            (usize::MAX, 200),
+        ] {
+            assert_eq!(
+                gather_time(watchers),
+                Duration::from_millis(ms),
+                "{watchers} watchers"
+            );
         }
     }
 }

@@ -43,7 +43,9 @@ pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Code
 }
 
 fn payload(bytes: &[u8]) -> Result<&[u8], CodecError> {
-    let (header, payload) = bytes.split_at_checked(HEADER_BYTES).ok_or(CodecError::Short)?;
+    let (header, payload) = bytes
+        .split_at_checked(HEADER_BYTES)
+        .ok_or(CodecError::Short)?;
     if header[0] != FORMAT {
         return Err(CodecError::Format(header[0]));
     }
@@ -68,6 +70,9 @@ mod tests {
             assert!(decode::<(u64, String)>(&bad).is_err(), "byte {at}");
         }
         assert!(matches!(decode::<u64>(&[1, 2]), Err(CodecError::Short)));
-        assert!(matches!(decode::<u64>(&bytes), Err(CodecError::Parse(_))), "the text is left over");
+        assert!(
+            matches!(decode::<u64>(&bytes), Err(CodecError::Parse(_))),
+            "the text is left over"
+        );
     }
 }

@@ -122,7 +122,9 @@ impl Journal {
     /// next one.
     pub(crate) fn open(root: &Path, file_bytes: u64) -> Result<(Self, Contents), StoreError> {
         let failed = |error: io::Error| match error {
-            full if durable::is_full(&full) => StoreError::Full { path: root.to_owned() },
+            full if durable::is_full(&full) => StoreError::Full {
+                path: root.to_owned(),
+            },
             other => StoreError::io(root)(other),
         };
         durable::create_dir_all(root).map_err(failed)?;
@@ -136,7 +138,8 @@ impl Journal {
         // names must be durable.
         durable::sync_dir(root).map_err(failed)?;
         if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
-            let (path, reason) = (path_of(root, gap[0] + 1), "the file is missing".to_owned());
+            let path = path_of(root, gap[0] + 1);
+            let reason = "the file is missing".to_owned();
             return Err(StoreError::Open { path, reason });
         }
         let mut replay = Replay::of(root);
@@ -147,7 +150,15 @@ impl Journal {
         let tail = tail.expect("there is a file");
         let contents = replay.contents()?;
         let index = Mutex::new(replay.index);
-        Ok((Self { root: root.to_owned(), file_bytes, index, tail: Mutex::new(tail) }, contents))
+        Ok((
+            Self {
+                root: root.to_owned(),
+                file_bytes,
+                index,
+                tail: Mutex::new(tail),
+            },
+            contents,
+        ))
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -162,20 +173,41 @@ impl Journal {
     pub(crate) fn read(&self, from: u64, to: u64) -> Result<Vec<Entry>, StoreError> {
         let extents: Vec<(u64, Extent, Arc<File>)> = {
             let index = self.index();
-            let file = |number| index.files.get(&number).expect("a file with entries is open").clone();
-            index.entries.range(from..to).map(|(entry, extent)| (*entry, *extent, file(extent.file))).collect()
+            let file = |number| {
+                index
+                    .files
+                    .get(&number)
+                    .expect("a file with entries is open")
+                    .clone()
+            };
+            index
+                .entries
+                .range(from..to)
+                .map(|(entry, extent)| (*entry, *extent, file(extent.file)))
+                .collect()
         };
-        extents.into_iter().map(|(index, extent, file)| read_entry(&self.root, index, extent, &file)).collect()
+        extents
+            .into_iter()
+            .map(|(index, extent, file)| read_entry(&self.root, index, extent, &file))
+            .collect()
     }
 
     /// Adds encoded entries. Like every change, this is durable after [`Journal::flush`].
     pub(crate) fn put_entries(&self, records: &[(u64, Vec<u8>)]) -> io::Result<()> {
-        let (tail, index) = (&mut *self.tail(), &mut *self.index());
+        let tail = &mut *self.tail();
+        let index = &mut *self.index();
         for (entry, value) in records {
             let length = u32::try_from(value.len()).map_err(io::Error::other)?;
             let at = tail.end + (tail.unwritten.len() + HEAD_BYTES) as u64;
             push(&mut tail.unwritten, tail.number, Kind::Entry, *entry, value);
-            index.entries.insert(*entry, Extent { file: tail.number, at, length });
+            index.entries.insert(
+                *entry,
+                Extent {
+                    file: tail.number,
+                    at,
+                    length,
+                },
+            );
         }
         tail.has_entries |= !records.is_empty();
         Ok(())
@@ -184,14 +216,26 @@ impl Journal {
     /// Discards the entries from `since` on.
     pub(crate) fn truncate(&self, since: u64) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.number, Kind::Truncated, since, &[]);
+        push(
+            &mut tail.unwritten,
+            tail.number,
+            Kind::Truncated,
+            since,
+            &[],
+        );
         self.index().entries.split_off(&since);
     }
 
     /// Discards the entries up to `upto`, which are no longer needed. `record` is the encoded position.
     pub(crate) fn purge(&self, upto: u64, record: Vec<u8>) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.number, Kind::Purged, upto, &record);
+        push(
+            &mut tail.unwritten,
+            tail.number,
+            Kind::Purged,
+            upto,
+            &record,
+        );
         tail.singles.purged = Some((upto, record));
         tail.purged = true;
         let index = &mut *self.index();
@@ -208,7 +252,13 @@ impl Journal {
     /// Sets the committed position.
     pub(crate) fn put_committed(&self, record: Vec<u8>) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.number, Kind::Committed, 0, &record);
+        push(
+            &mut tail.unwritten,
+            tail.number,
+            Kind::Committed,
+            0,
+            &record,
+        );
         tail.singles.committed = Some(record);
     }
 
@@ -240,8 +290,8 @@ impl Journal {
         let number = tail.number + 1;
         let path = path_of(&self.root, number);
         let bytes = tail.singles.first_bytes(number);
-        let named =
-            durable::write_tmp(&path, &bytes).and_then(|tmp| durable::rename_past(Point::LogNamed, &tmp, &path));
+        let named = durable::write_tmp(&path, &bytes)
+            .and_then(|tmp| durable::rename_past(Point::LogNamed, &tmp, &path));
         match named {
             // The current file may grow longer. The lack of space matters only when there is no room for an entry. But
             // once the next file has its name, nothing may be written to the current one any more.
@@ -255,8 +305,10 @@ impl Journal {
         let mut index = self.index();
         index.sealed_bytes.insert(tail.number, tail.end);
         index.files.insert(number, file.clone());
-        (tail.number, tail.file) = (number, file);
-        (tail.end, tail.filled) = (bytes.len() as u64, bytes.len() as u64);
+        tail.number = number;
+        tail.file = file;
+        tail.end = bytes.len() as u64;
+        tail.filled = bytes.len() as u64;
         Ok(())
     }
 
@@ -265,8 +317,16 @@ impl Journal {
         loop {
             let oldest = {
                 let index = self.index();
-                let needed = index.entries.first_key_value().map_or(last, |(_, extent)| extent.file);
-                index.files.keys().next().copied().filter(|oldest| *oldest < needed.min(last))
+                let needed = index
+                    .entries
+                    .first_key_value()
+                    .map_or(last, |(_, extent)| extent.file);
+                index
+                    .files
+                    .keys()
+                    .next()
+                    .copied()
+                    .filter(|oldest| *oldest < needed.min(last))
             };
             let Some(oldest) = oldest else { return };
             let path = path_of(&self.root, oldest);
@@ -308,7 +368,8 @@ impl Tail {
             // continuation of the new records.
             self.file.set_len(self.end)?;
             self.file.sync_all()?;
-            (self.filled, self.torn) = (self.end, false);
+            self.filled = self.end;
+            self.torn = false;
         }
         self.file.write_all_at(&self.unwritten, self.end)?;
         self.end += self.unwritten.len() as u64;
@@ -335,11 +396,17 @@ impl Singles {
     fn first_bytes(&self, number: u64) -> Vec<u8> {
         let mut bytes = file_head(number).to_vec();
         let mut put = |kind, index, record: Option<&Vec<u8>>| {
-            record.into_iter().for_each(|record| push(&mut bytes, number, kind, index, record));
+            record
+                .into_iter()
+                .for_each(|record| push(&mut bytes, number, kind, index, record));
         };
         put(Kind::Vote, 0, self.vote.as_ref());
         put(Kind::Committed, 0, self.committed.as_ref());
-        put(Kind::Purged, self.purged.as_ref().map_or(0, |(upto, _)| *upto), self.purged.as_ref().map(|(_, r)| r));
+        put(
+            Kind::Purged,
+            self.purged.as_ref().map_or(0, |(upto, _)| *upto),
+            self.purged.as_ref().map(|(_, r)| r),
+        );
         bytes
     }
 }
@@ -347,10 +414,15 @@ impl Singles {
 fn read_entry(root: &Path, index: u64, extent: Extent, file: &File) -> Result<Entry, StoreError> {
     let path = path_of(root, extent.file);
     let mut bytes = vec![0; HEAD_BYTES + extent.length as usize];
-    file.read_exact_at(&mut bytes, extent.at - HEAD_BYTES as u64).map_err(StoreError::io(&path))?;
+    file.read_exact_at(&mut bytes, extent.at - HEAD_BYTES as u64)
+        .map_err(StoreError::io(&path))?;
     let (found, value) = bytes.split_at(HEAD_BYTES);
     if head(extent.file, Kind::Entry, index, extent.length, value) != found {
-        return Err(corrupt(&path, &format!("entry {index}"), &"its checksum does not match"));
+        return Err(corrupt(
+            &path,
+            &format!("entry {index}"),
+            &"its checksum does not match",
+        ));
     }
     codec::decode(value).map_err(|e| unreadable(&path, &format!("entry {index}"), &e))
 }
@@ -365,14 +437,23 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     fn of(root: &'a Path) -> Self {
-        Self { root, index: Index::default(), ids: BTreeMap::new(), singles: Singles::default() }
+        Self {
+            root,
+            index: Index::default(),
+            ids: BTreeMap::new(),
+            singles: Singles::default(),
+        }
     }
 
     /// Reads the records of a file. Returns its bytes and the end of the last record. After an error, the records before
     /// the damage count.
     fn records(&mut self, number: u64, is_last: bool) -> Result<(Vec<u8>, usize), StoreError> {
         let path = path_of(self.root, number);
-        let mut file = OpenOptions::new().read(true).write(true).open(&path).map_err(StoreError::io(&path))?;
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(&path)
+            .map_err(StoreError::io(&path))?;
         let mut bytes = Vec::new();
         // If a part of it cannot be read, the bytes before are there.
         let read = file.read_to_end(&mut bytes).map_err(StoreError::io(&path));
@@ -380,7 +461,10 @@ impl<'a> Replay<'a> {
         let Some(mut records) = Records::of(&bytes, number) else {
             read?;
             return Err(match other_version(&bytes) {
-                Some(version) => StoreError::Version { path, reason: format!("its format is {version}") },
+                Some(version) => StoreError::Version {
+                    path,
+                    reason: format!("its format is {version}"),
+                },
                 None => corrupt(&path, "its first bytes", &"they are not those of this file"),
             });
         };
@@ -388,12 +472,22 @@ impl<'a> Replay<'a> {
             match found.kind {
                 Kind::Entry => {
                     let what = format!("entry {}", found.index);
-                    let id: LogId = codec::decode_prefix(found.value).map_err(|e| unreadable(&path, &what, &e))?;
+                    let id: LogId = codec::decode_prefix(found.value)
+                        .map_err(|e| unreadable(&path, &what, &e))?;
                     if id.index != found.index {
-                        return Err(corrupt(&path, &what, &format!("it holds entry {}", id.index)));
+                        return Err(corrupt(
+                            &path,
+                            &what,
+                            &format!("it holds entry {}", id.index),
+                        ));
                     }
-                    let length = u32::try_from(found.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
-                    let extent = Extent { file: number, at: found.at as u64, length };
+                    let length =
+                        u32::try_from(found.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
+                    let extent = Extent {
+                        file: number,
+                        at: found.at as u64,
+                        length,
+                    };
                     self.index.entries.insert(found.index, extent);
                     self.ids.insert(found.index, id);
                 }
@@ -414,7 +508,11 @@ impl<'a> Replay<'a> {
         let end = records.end;
         read?;
         if !is_last && end != bytes.len() {
-            return Err(corrupt(&path, &format!("byte {end}"), &"what stands there is no record"));
+            return Err(corrupt(
+                &path,
+                &format!("byte {end}"),
+                &"what stands there is no record",
+            ));
         }
         Ok((bytes, end))
     }
@@ -422,7 +520,8 @@ impl<'a> Replay<'a> {
     /// Reads a file. The end of the last one is where the journal continues.
     fn file(&mut self, number: u64, is_last: bool) -> Result<Tail, StoreError> {
         let (bytes, end) = self.records(number, is_last)?;
-        let (path, file) = (path_of(self.root, number), self.index.files[&number].clone());
+        let path = path_of(self.root, number);
+        let file = self.index.files[&number].clone();
         let length = bytes.len() as u64;
         let torn = bytes[end..].iter().any(|byte| *byte != 0);
         if torn {
@@ -432,7 +531,9 @@ impl<'a> Replay<'a> {
             // A process that was killed may have written this without syncing it, or the sync has failed. Then the data
             // is only in the kernel's cache, and the kernel takes it for written. So it is written again, because from
             // here on it counts as flushed.
-            file.write_all_at(&bytes[..end], 0).and_then(|()| file.sync_data()).map_err(StoreError::io(&path))?;
+            file.write_all_at(&bytes[..end], 0)
+                .and_then(|()| file.sync_data())
+                .map_err(StoreError::io(&path))?;
         } else {
             self.index.sealed_bytes.insert(number, length);
         }
@@ -451,9 +552,14 @@ impl<'a> Replay<'a> {
     }
 
     fn contents(&self) -> Result<Contents, StoreError> {
-        let (root, singles) = (self.root, &self.singles);
+        let root = self.root;
+        let singles = &self.singles;
         let purged = singles.purged.as_ref().map(|(_, record)| record);
-        let sizes = self.index.entries.iter().map(|(index, extent)| (self.ids[index], extent.length));
+        let sizes = self
+            .index
+            .entries
+            .iter()
+            .map(|(index, extent)| (self.ids[index], extent.length));
         Ok(Contents {
             vote: decoded(root, "the vote", singles.vote.as_ref())?,
             committed: decoded(root, "the committed position", singles.committed.as_ref())?,
@@ -468,19 +574,26 @@ fn decoded<T: serde::de::DeserializeOwned>(
     what: &str,
     record: Option<&Vec<u8>>,
 ) -> Result<Option<T>, StoreError> {
-    record.map(|bytes| codec::decode(bytes).map_err(|e| unreadable(root, what, &e))).transpose()
+    record
+        .map(|bytes| codec::decode(bytes).map_err(|e| unreadable(root, what, &e)))
+        .transpose()
 }
 
 fn corrupt(path: &Path, record: &str, reason: &dyn ToString) -> StoreError {
-    StoreError::Corrupt { path: path.to_owned(), record: record.to_owned(), reason: reason.to_string() }
+    StoreError::Corrupt {
+        path: path.to_owned(),
+        record: record.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 /// The error for a record that arrived as it was written, because the checksum around it is right.
 fn unreadable(path: &Path, record: &str, error: &CodecError) -> StoreError {
     match error {
-        CodecError::Format(_) | CodecError::Parse(_) => {
-            StoreError::Version { path: path.to_owned(), reason: format!("{record}: {error}") }
-        }
+        CodecError::Format(_) | CodecError::Parse(_) => StoreError::Version {
+            path: path.to_owned(),
+            reason: format!("{record}: {error}"),
+        },
         CodecError::Short | CodecError::Checksum => corrupt(path, record, error),
     }
 }
@@ -504,7 +617,9 @@ pub(crate) fn remove(root: &Path) -> Result<(), StoreError> {
         return Ok(());
     }
     // Not the directory, which may be a mount point.
-    let paths = numbers(root)?.into_iter().map(|number| path_of(root, number));
+    let paths = numbers(root)?
+        .into_iter()
+        .map(|number| path_of(root, number));
     for path in paths.chain([root.join(mark::NAME)]) {
         durable::remove_file(&path).map_err(StoreError::io(&path))?;
     }
@@ -520,7 +635,9 @@ fn numbers(root: &Path) -> Result<Vec<u64>, StoreError> {
         if name == "CURRENT" || name.starts_with("log-") {
             return Err(StoreError::Earlier { path: entry.path() });
         }
-        let Some(number) = name.strip_prefix(PREFIX) else { continue };
+        let Some(number) = name.strip_prefix(PREFIX) else {
+            continue;
+        };
         if number.ends_with(".tmp") {
             fs::remove_file(entry.path()).map_err(StoreError::io(entry.path()))?;
         } else if let Ok(number) = number.parse() {

@@ -88,24 +88,55 @@ impl LogStore {
         let disk = Arc::new(disk);
         let mark = Mark::open(root)?;
         let purged_next = contents.purged.map_or(0, |id| id.index + 1);
-        let mut view =
-            View { vote: contents.vote, committed: contents.committed, purged: contents.purged, ..View::default() };
+        let mut view = View {
+            vote: contents.vote,
+            committed: contents.committed,
+            purged: contents.purged,
+            ..View::default()
+        };
         view.last = view.purged;
-        for (id, size) in contents.entries.into_iter().filter(|(id, _)| id.index >= purged_next) {
-            let next = view.entries.last_key_value().map_or(purged_next, |(last, _)| last + 1);
+        for (id, size) in contents
+            .entries
+            .into_iter()
+            .filter(|(id, _)| id.index >= purged_next)
+        {
+            let next = view
+                .entries
+                .last_key_value()
+                .map_or(purged_next, |(last, _)| last + 1);
             if next != id.index {
-                let (record, reason) = (format!("entry {next}"), "it is missing".to_owned());
-                return Err(StoreError::Corrupt { path: disk.path().to_owned(), record, reason });
+                let record = format!("entry {next}");
+                let reason = "it is missing".to_owned();
+                return Err(StoreError::Corrupt {
+                    path: disk.path().to_owned(),
+                    record,
+                    reason,
+                });
             }
             view.last = Some(id);
             view.place(id, size);
         }
         view.tail_from = view.last.map_or(0, |id| id.index + 1);
-        mark.check(Reach { next: view.tail_from, vote: view.vote }, disk.path())?;
+        mark.check(
+            Reach {
+                next: view.tail_from,
+                vote: view.vote,
+            },
+            disk.path(),
+        )?;
         let progress = Arc::new(Progress::default());
-        progress.flushed_next.store(view.tail_from, Ordering::Relaxed);
+        progress
+            .flushed_next
+            .store(view.tail_from, Ordering::Relaxed);
         let writer = Writer::start(disk.clone(), mark, progress.clone())?;
-        Ok(Self { shared: Arc::new(Shared { disk, progress, view: Mutex::new(view), writer }) })
+        Ok(Self {
+            shared: Arc::new(Shared {
+                disk,
+                progress,
+                view: Mutex::new(view),
+                writer,
+            }),
+        })
     }
 
     /// Whether nothing was ever stored.
@@ -152,7 +183,8 @@ impl LogStore {
     /// Writes what is queued, flushes, and stops the writer.
     pub(crate) async fn close(&self) -> io::Result<()> {
         let committed = self.committed_record()?;
-        self.request(|done| Request::Close { committed, done }).await
+        self.request(|done| Request::Close { committed, done })
+            .await
     }
 
     fn view(&self) -> MutexGuard<'_, View> {
@@ -165,13 +197,17 @@ impl LogStore {
         if !std::mem::take(&mut view.committed_dirty) {
             return Ok(None);
         }
-        view.committed.map(|id| codec::encode(&id).map_err(io::Error::other)).transpose()
+        view.committed
+            .map(|id| codec::encode(&id).map_err(io::Error::other))
+            .transpose()
     }
 
     async fn request(&self, make: impl FnOnce(Done) -> Request) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
         self.shared.writer.send(make(done))?;
-        answer.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
+        answer
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
 
     /// Entries with an index in `from..to`.
@@ -179,17 +215,27 @@ impl LogStore {
         let (old_to, mut recent) = {
             let view = self.view();
             let split = view.tail_from.clamp(from, to.max(from));
-            (split, view.tail.range(split..to.max(split)).map(|(_, entry)| entry.clone()).collect())
+            (
+                split,
+                view.tail
+                    .range(split..to.max(split))
+                    .map(|(_, entry)| entry.clone())
+                    .collect(),
+            )
         };
         if from >= old_to {
             return Ok(recent);
         }
         let disk = self.shared.disk.clone();
-        let old =
-            dfs_proto::machine::spawn_blocking(move || disk.read(from, old_to)).await.map_err(io::Error::other)??;
+        let old = dfs_proto::machine::spawn_blocking(move || disk.read(from, old_to))
+            .await
+            .map_err(io::Error::other)??;
         // Purged entries may still be on disk.
         let purged = self.purged_index();
-        let mut entries: Vec<Entry> = old.into_iter().filter(|entry| Some(entry.log_id.index) > purged).collect();
+        let mut entries: Vec<Entry> = old
+            .into_iter()
+            .filter(|entry| Some(entry.log_id.index) > purged)
+            .collect();
         entries.append(&mut recent);
         Ok(entries)
     }
@@ -204,13 +250,27 @@ impl View {
     }
 
     fn place(&mut self, id: LogId, size: u32) {
-        let start = self.entries.last_key_value().map_or(0, |(_, last)| last.end);
-        self.entries.insert(id.index, EntrySpan { id, start, end: start + u64::from(size) });
+        let start = self
+            .entries
+            .last_key_value()
+            .map_or(0, |(_, last)| last.end);
+        self.entries.insert(
+            id.index,
+            EntrySpan {
+                id,
+                start,
+                end: start + u64::from(size),
+            },
+        );
     }
 
     /// Encoded bytes of the entries from `index` on.
     fn bytes_from(&self, index: u64) -> u64 {
-        let start = self.entries.range(index..).next().map(|(_, first)| first.start);
+        let start = self
+            .entries
+            .range(index..)
+            .next()
+            .map(|(_, first)| first.start);
         let end = self.entries.last_key_value().map(|(_, last)| last.end);
         start.zip(end).map_or(0, |(start, end)| end - start)
     }
@@ -218,8 +278,15 @@ impl View {
     /// Removes the oldest entries from the tail while it is too large. Only flushed entries are removed, because only
     /// those can be read back.
     fn trim(&mut self, flushed_next: u64) {
-        while self.bytes_from(self.tail_from) > TAIL_BYTES_MAX || self.tail.len() > TAIL_ENTRIES_MAX {
-            let Some(first) = self.tail.first_entry().filter(|first| *first.key() < flushed_next) else { return };
+        while self.bytes_from(self.tail_from) > TAIL_BYTES_MAX || self.tail.len() > TAIL_ENTRIES_MAX
+        {
+            let Some(first) = self
+                .tail
+                .first_entry()
+                .filter(|first| *first.key() < flushed_next)
+            else {
+                return;
+            };
             let index = *first.key();
             first.remove();
             self.tail_from = index + 1;
@@ -230,7 +297,11 @@ impl View {
         self.entries.split_off(&since);
         self.tail.split_off(&since);
         self.tail_from = self.tail_from.min(since);
-        self.last = self.entries.last_key_value().map(|(_, last)| last.id).or(self.purged);
+        self.last = self
+            .entries
+            .last_key_value()
+            .map(|(_, last)| last.id)
+            .or(self.purged);
     }
 
     fn purge(&mut self, upto: LogId) {
@@ -257,15 +328,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, to).await.map_err(|e| StorageIOError::read_logs(&e).into())
+        self.read(from, to)
+            .await
+            .map_err(|e| StorageIOError::read_logs(&e).into())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, StorageError> {
         let end = {
             let view = self.view();
             let mut spans = view.entries.range(start..end);
-            let full = spans.next().map_or(0, |(_, first)| first.start + MESSAGE_BYTES_MAX);
-            spans.find(|(_, span)| span.end > full).map_or(end, |(index, _)| *index)
+            let full = spans
+                .next()
+                .map_or(0, |(_, first)| first.start + MESSAGE_BYTES_MAX);
+            spans
+                .find(|(_, span)| span.end > full)
+                .map_or(end, |(index, _)| *index)
         };
         self.try_get_log_entries(start..end).await
     }
@@ -276,7 +357,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let view = self.view();
-        Ok(LogState { last_purged_log_id: view.purged, last_log_id: view.last })
+        Ok(LogState {
+            last_purged_log_id: view.purged,
+            last_log_id: view.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -287,7 +371,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let save = async {
             let bytes = codec::encode(vote).map_err(io::Error::other)?;
             let committed = self.committed_record()?;
-            self.request(|done| Request::Vote { vote: *vote, bytes, committed, done }).await
+            self.request(|done| Request::Vote {
+                vote: *vote,
+                bytes,
+                committed,
+                done,
+            })
+            .await
         };
         save.await.map_err(|e| StorageIOError::write_vote(&e))?;
         crash::point(Point::VoteSaved);
@@ -313,7 +403,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(view.committed.min(view.last))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<TypeConfig>,
+    ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -334,29 +428,50 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
             drop(view);
             let committed = self.committed_record()?;
-            self.shared.writer.send(Request::Append { records, committed, callback })
+            self.shared.writer.send(Request::Append {
+                records,
+                committed,
+                callback,
+            })
         };
         append().map_err(|e: io::Error| StorageIOError::write_logs(&e).into())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.view().truncate(log_id.index);
-        let truncated = self.request(|done| Request::Truncate { since: log_id.index, done }).await;
-        self.shared.progress.flushed_next.fetch_min(log_id.index, Ordering::AcqRel);
+        let truncated = self
+            .request(|done| Request::Truncate {
+                since: log_id.index,
+                done,
+            })
+            .await;
+        self.shared
+            .progress
+            .flushed_next
+            .fetch_min(log_id.index, Ordering::AcqRel);
         truncated.map_err(|e| StorageIOError::write_logs(&e).into())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         // If the log has another entry at this position, the snapshot was received from another node, and a crash may
         // have interrupted its installation. The entries after that other entry were never committed.
-        let is_other = self.view().entries.get(&log_id.index).is_some_and(|span| span.id != log_id);
+        let is_other = self
+            .view()
+            .entries
+            .get(&log_id.index)
+            .is_some_and(|span| span.id != log_id);
         if is_other {
             self.truncate(log_id).await?;
         }
         self.view().purge(log_id);
         let purge = async {
             let bytes = codec::encode(&log_id).map_err(io::Error::other)?;
-            self.request(|done| Request::Purge { upto: log_id.index, bytes, done }).await
+            self.request(|done| Request::Purge {
+                upto: log_id.index,
+                bytes,
+                done,
+            })
+            .await
         };
         purge.await.map_err(|e| StorageIOError::write_logs(&e))?;
         crash::point(Point::LogPurged);
@@ -387,36 +502,38 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+            #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        #[test]
-        fn the_bytes_after_any_entry_are_the_sum_of_their_sizes(steps in prop::collection::vec(step(), 1..100)) {
-            let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
-            let (mut view, mut sizes, mut first) = (View::default(), Vec::new(), 0);
-            for step in steps {
-                let next = first + sizes.len() as u64;
-                match step {
-                    Step::Append(size) => {
-                        view.push(Entry::new_blank(id(next)), size);
-                        sizes.push(u64::from(size));
+            #[test]
+            fn the_bytes_after_any_entry_are_the_sum_of_their_sizes(steps in prop::collection::vec(step(), 1..100)) {
+                let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+                let mut view = View::default();
+    let mut sizes = Vec::new();
+    let mut first = 0;
+                for step in steps {
+                    let next = first + sizes.len() as u64;
+                    match step {
+                        Step::Append(size) => {
+                            view.push(Entry::new_blank(id(next)), size);
+                            sizes.push(u64::from(size));
+                        }
+                        Step::Truncate(count) => {
+                            let since = next.saturating_sub(count).max(first);
+                            view.truncate(since);
+                            sizes.truncate((since - first) as usize);
+                        }
+                        Step::Purge(count) => {
+                            let Some(upto) = (first + count).min(next).checked_sub(1) else { continue };
+                            view.purge(id(upto));
+                            sizes.drain(..(upto + 1 - first) as usize);
+                            first = upto + 1;
+                        }
                     }
-                    Step::Truncate(count) => {
-                        let since = next.saturating_sub(count).max(first);
-                        view.truncate(since);
-                        sizes.truncate((since - first) as usize);
+                    for (from, index) in (first..).zip(0..=sizes.len()) {
+                        prop_assert_eq!(view.bytes_from(from), sizes[index..].iter().sum::<u64>());
                     }
-                    Step::Purge(count) => {
-                        let Some(upto) = (first + count).min(next).checked_sub(1) else { continue };
-                        view.purge(id(upto));
-                        sizes.drain(..(upto + 1 - first) as usize);
-                        first = upto + 1;
-                    }
+                    prop_assert_eq!(view.bytes_from(0), sizes.iter().sum::<u64>());
                 }
-                for (from, index) in (first..).zip(0..=sizes.len()) {
-                    prop_assert_eq!(view.bytes_from(from), sizes[index..].iter().sum::<u64>());
-                }
-                prop_assert_eq!(view.bytes_from(0), sizes.iter().sum::<u64>());
             }
         }
-    }
 }

@@ -60,7 +60,10 @@ impl Mark {
         };
         let (file, block) = opened().map_err(StoreError::io(&path))?;
         let record = block[1..].get(..usize::from(block[0])).unwrap_or_default();
-        let damaged = |error: CodecError| StoreError::Mark { path: path.clone(), reason: error.to_string() };
+        let damaged = |error: CodecError| StoreError::Mark {
+            path: path.clone(),
+            reason: error.to_string(),
+        };
         let noted = codec::decode(record).map_err(damaged)?;
         Ok(Self { path, file, noted })
     }
@@ -68,16 +71,34 @@ impl Mark {
     /// Checks that a log that reaches as far as `found` has everything that was flushed.
     pub(super) fn check(&self, found: Reach, log: &Path) -> Result<(), StoreError> {
         let lost = if found.next < self.noted.next {
-            let end =
-                found.next.checked_sub(1).map_or_else(|| "it is empty".into(), |last| format!("it ends at {last}"));
-            format!("it had entries up to {}, and {end}", self.noted.next.saturating_sub(1))
-        } else if found.vote.partial_cmp(&self.noted.vote).is_none_or(Ordering::is_lt) {
-            let told = |vote: Option<Vote>| vote.map_or_else(|| "none".into(), |vote| vote.to_string());
-            format!("its vote was {}, and is {}", told(self.noted.vote), told(found.vote))
+            let end = found
+                .next
+                .checked_sub(1)
+                .map_or_else(|| "it is empty".into(), |last| format!("it ends at {last}"));
+            format!(
+                "it had entries up to {}, and {end}",
+                self.noted.next.saturating_sub(1)
+            )
+        } else if found
+            .vote
+            .partial_cmp(&self.noted.vote)
+            .is_none_or(Ordering::is_lt)
+        {
+            let told =
+                |vote: Option<Vote>| vote.map_or_else(|| "none".into(), |vote| vote.to_string());
+            format!(
+                "its vote was {}, and is {}",
+                told(self.noted.vote),
+                told(found.vote)
+            )
         } else {
             return Ok(());
         };
-        Err(StoreError::Lost { path: log.to_owned(), lost, mark: self.path.clone() })
+        Err(StoreError::Lost {
+            path: log.to_owned(),
+            lost,
+            mark: self.path.clone(),
+        })
     }
 
     /// Records what was flushed.
@@ -110,7 +131,9 @@ fn block(reach: Reach) -> io::Result<[u8; SIZE]> {
     let record = codec::encode(&reach).map_err(io::Error::other)?;
     let mut block = [0; SIZE];
     block[0] = u8::try_from(record.len()).map_err(io::Error::other)?;
-    let room = block.get_mut(1..=record.len()).ok_or_else(|| io::Error::other("the record is too long"))?;
+    let room = block
+        .get_mut(1..=record.len())
+        .ok_or_else(|| io::Error::other("the record is too long"))?;
     room.copy_from_slice(&record);
     Ok(block)
 }
@@ -122,7 +145,10 @@ mod tests {
     #[test]
     fn what_was_noted_is_asked_for_and_a_damaged_note_is_named() {
         let tmp = tempfile::tempdir().unwrap();
-        let reach = |next, term| Reach { next, vote: Some(Vote::new(term, u64::MAX)) };
+        let reach = |next, term| Reach {
+            next,
+            vote: Some(Vote::new(term, u64::MAX)),
+        };
         let mut mark = Mark::open(tmp.path()).unwrap();
         mark.check(Reach::default(), tmp.path()).unwrap();
         mark.note(reach(u64::MAX, u64::MAX)).unwrap();
@@ -131,8 +157,17 @@ mod tests {
         let mut mark = Mark::open(tmp.path()).unwrap();
         mark.check(reach(10, 3), tmp.path()).unwrap();
         mark.check(reach(11, 4), tmp.path()).unwrap();
-        for less in [reach(9, 3), reach(10, 2), reach(0, 3), Reach { next: 10, vote: None }] {
-            mark.check(less, tmp.path()).expect_err("less than was noted");
+        for less in [
+            reach(9, 3),
+            reach(10, 2),
+            reach(0, 3),
+            Reach {
+                next: 10,
+                vote: None,
+            },
+        ] {
+            mark.check(less, tmp.path())
+                .expect_err("less than was noted");
         }
         mark.lower(5).unwrap();
         mark.check(reach(5, 3), tmp.path()).unwrap();
@@ -148,10 +183,15 @@ mod tests {
             // Bytes after the record do not matter.
             if at <= usize::from(good[0]) {
                 let error = Mark::open(tmp.path()).err().expect("refused").to_string();
-                assert!(error.contains("MARK") && error.contains("remove"), "byte {at}: {error}");
+                assert!(
+                    error.contains("MARK") && error.contains("remove"),
+                    "byte {at}: {error}"
+                );
             }
         }
         std::fs::write(&path, []).unwrap();
-        Mark::open(tmp.path()).err().expect("an empty file is no note");
+        Mark::open(tmp.path())
+            .err()
+            .expect("an empty file is no note");
     }
 }

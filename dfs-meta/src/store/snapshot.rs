@@ -66,11 +66,19 @@ impl SnapshotFile {
     fn open(path: PathBuf, temporary: bool) -> io::Result<Self> {
         let file = File::open(&path)?;
         let length = file.metadata()?.len();
-        Ok(Self { file: Ok(file), path, length, temporary, contents: None })
+        Ok(Self {
+            file: Ok(file),
+            path,
+            length,
+            temporary,
+            contents: None,
+        })
     }
 
     fn file(&self) -> io::Result<&File> {
-        self.file.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))
+        self.file
+            .as_ref()
+            .map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
     fn load(&self) -> Result<(Head, State), StoreError> {
@@ -93,7 +101,8 @@ impl SnapshotFile {
 
     /// Checks the whole file and reads its head.
     pub(crate) fn head(&self) -> Result<Head, StoreError> {
-        open_checked(&self.path, self.file().map_err(StoreError::io(&self.path))?).map(|(head, _)| head)
+        open_checked(&self.path, self.file().map_err(StoreError::io(&self.path))?)
+            .map(|(head, _)| head)
     }
 
     /// Checks the whole file and reads it, so that [`SnapshotFile::take`] cannot fail.
@@ -104,7 +113,9 @@ impl SnapshotFile {
 
     /// Its contents. Checks and reads the file, unless that was done before.
     pub(crate) fn take(&mut self) -> Result<(Head, State), StoreError> {
-        self.contents.take().map_or_else(|| self.load(), |contents| Ok(*contents))
+        self.contents
+            .take()
+            .map_or_else(|| self.load(), |contents| Ok(*contents))
     }
 }
 
@@ -134,11 +145,18 @@ impl SnapshotDir {
             durable::create_dir_all(path)?;
             for entry in fs::read_dir(path)? {
                 let entry = entry?.path();
-                if entry.extension().is_some_and(|extension| extension == "tmp") && !remove(&entry) {
+                if entry
+                    .extension()
+                    .is_some_and(|extension| extension == "tmp")
+                    && !remove(&entry)
+                {
                     // New files must not get its name.
-                    let name = entry.file_stem().and_then(|name| name.to_str()?.strip_prefix("snapshot-"));
+                    let name = entry
+                        .file_stem()
+                        .and_then(|name| name.to_str()?.strip_prefix("snapshot-"));
                     let number = name.and_then(|name| name.parse::<u64>().ok());
-                    temporaries = temporaries.max(number.map_or(0, |number| number.saturating_add(1)));
+                    temporaries =
+                        temporaries.max(number.map_or(0, |number| number.saturating_add(1)));
                 }
             }
             // A process that was killed may have renamed a file without syncing the directory. The log is purged based
@@ -185,7 +203,8 @@ impl SnapshotDir {
         for path in self.list()? {
             let last = path.file_name().and_then(|name| parse_name(name.to_str()?));
             if last.is_some_and(|(last, _)| last >= index) {
-                durable::rename(&path, &path.with_extension("damaged")).map_err(StoreError::io(&path))?;
+                durable::rename(&path, &path.with_extension("damaged"))
+                    .map_err(StoreError::io(&path))?;
             }
         }
         Ok(())
@@ -203,21 +222,34 @@ impl SnapshotDir {
 
     /// Size of the newest snapshot that can be examined, 0 if there is none.
     pub(crate) fn newest_bytes(&self) -> Result<u64, StoreError> {
-        Ok(self.list()?.iter().find_map(|path| fs::metadata(path).ok()).map_or(0, |found| found.len()))
+        Ok(self
+            .list()?
+            .iter()
+            .find_map(|path| fs::metadata(path).ok())
+            .map_or(0, |found| found.len()))
     }
 
     /// Opens the snapshot that `meta` describes. If that fails, reading what is returned fails, so that its users need
     /// not tell a file that cannot be opened from one that cannot be read.
     pub(crate) fn get(&self, meta: &SnapshotMeta) -> SnapshotFile {
         let path = self.path_of(meta.last_log_id);
-        let broken =
-            |error| SnapshotFile { file: Err(error), path: path.clone(), length: 0, temporary: false, contents: None };
+        let broken = |error| SnapshotFile {
+            file: Err(error),
+            path: path.clone(),
+            length: 0,
+            temporary: false,
+            contents: None,
+        };
         SnapshotFile::open(path.clone(), false).unwrap_or_else(broken)
     }
 
     /// Writes a snapshot durably. If there is no room for it, older ones are removed first. Returns `None` if there is
     /// still no room: the remaining space is needed for the log, which must not fail.
-    pub(crate) fn write(&self, head: &Head, state: &State) -> Result<Option<SnapshotFile>, StoreError> {
+    pub(crate) fn write(
+        &self,
+        head: &Head,
+        state: &State,
+    ) -> Result<Option<SnapshotFile>, StoreError> {
         if !self.make_room()? {
             return Ok(None);
         }
@@ -281,7 +313,11 @@ impl SnapshotDir {
         self.make_room()?;
         let path = self.temporary_path();
         let file = File::create(&path).map_err(StoreError::io(&path))?;
-        Ok(Incoming { file, path: Some(path), length: 0 })
+        Ok(Incoming {
+            file,
+            path: Some(path),
+            length: 0,
+        })
     }
 
     /// Appends bytes to a snapshot that is being received. If it is larger than expected, older ones make room for it.
@@ -293,14 +329,22 @@ impl SnapshotDir {
     }
 
     /// Adds a received snapshot to the directory, unless it is there already.
-    pub(crate) fn adopt(&self, mut received: SnapshotFile, meta: &SnapshotMeta) -> Result<SnapshotFile, StoreError> {
+    pub(crate) fn adopt(
+        &self,
+        mut received: SnapshotFile,
+        meta: &SnapshotMeta,
+    ) -> Result<SnapshotFile, StoreError> {
         let contents = received.contents.take();
         let mut placed = self.place(received, meta)?;
         placed.contents = contents;
         Ok(placed)
     }
 
-    fn place(&self, mut received: SnapshotFile, meta: &SnapshotMeta) -> Result<SnapshotFile, StoreError> {
+    fn place(
+        &self,
+        mut received: SnapshotFile,
+        meta: &SnapshotMeta,
+    ) -> Result<SnapshotFile, StoreError> {
         if !received.temporary && received.path == self.path_of(meta.last_log_id) {
             return Ok(received);
         }
@@ -391,7 +435,10 @@ impl Incoming {
     /// Makes the received file durable, still under its temporary name.
     pub(crate) fn finish(mut self) -> io::Result<SnapshotFile> {
         self.file.sync_all()?;
-        let path = self.path.take().ok_or_else(|| io::Error::other("finished twice"))?;
+        let path = self
+            .path
+            .take()
+            .ok_or_else(|| io::Error::other("finished twice"))?;
         SnapshotFile::open(path, true)
     }
 }
@@ -412,30 +459,51 @@ fn write(path: &Path, head: &Head, state: &State) -> io::Result<()> {
     file.write_all(&head_bytes.to_le_bytes())?;
     file.write_all(&head)?;
     state.write_snapshot(&mut file)?;
-    file.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
+    file.finish()?
+        .into_inner()
+        .map_err(io::IntoInnerError::into_error)?
+        .sync_all()
 }
 
 fn load(path: &Path, file: &File) -> Result<(Head, State), StoreError> {
     let (head, mut body) = open_checked(path, file)?;
     // The checksum was right, so the file is as it was written.
     let state = State::read_snapshot(&mut body).map_err(|error| match error {
-        SnapshotError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => StoreError::io(path)(error),
-        other => StoreError::Version { path: path.to_owned(), reason: other.to_string() },
+        SnapshotError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+            StoreError::io(path)(error)
+        }
+        other => StoreError::Version {
+            path: path.to_owned(),
+            reason: other.to_string(),
+        },
     })?;
     Ok((head, state))
 }
 
 /// Checks the whole file. Returns its head, and a reader for the state after it.
-fn open_checked<'f>(path: &Path, file: &'f File) -> Result<(Head, impl Read + use<'f>), StoreError> {
-    let damaged = |reason: String| StoreError::Snapshot { path: path.to_owned(), reason };
-    let length = verify(file).map_err(StoreError::io(path))?.map_err(damaged)?;
+fn open_checked<'f>(
+    path: &Path,
+    file: &'f File,
+) -> Result<(Head, impl Read + use<'f>), StoreError> {
+    let damaged = |reason: String| StoreError::Snapshot {
+        path: path.to_owned(),
+        reason,
+    };
+    let length = verify(file)
+        .map_err(StoreError::io(path))?
+        .map_err(damaged)?;
     let mut rewound = file;
-    rewound.seek(SeekFrom::Start(0)).map_err(StoreError::io(path))?;
+    rewound
+        .seek(SeekFrom::Start(0))
+        .map_err(StoreError::io(path))?;
     let mut body = BufReader::with_capacity(BUFFER_BYTES, rewound.take(length));
     // As in `load`: unless the disk fails now, an unknown head was written by another version.
     let head = read_head(&mut body).map_err(|error| match error.raw_os_error() {
         Some(_) => StoreError::io(path)(error),
-        None => StoreError::Version { path: path.to_owned(), reason: error.to_string() },
+        None => StoreError::Version {
+            path: path.to_owned(),
+            reason: error.to_string(),
+        },
     })?;
     Ok((head, body))
 }
@@ -444,7 +512,9 @@ fn read_head(body: &mut impl Read) -> io::Result<Head> {
     let mut magic = [0; MAGIC.len()];
     body.read_exact(&mut magic)?;
     if &magic != MAGIC {
-        return Err(io::Error::other("it does not start like a snapshot of a version known here"));
+        return Err(io::Error::other(
+            "it does not start like a snapshot of a version known here",
+        ));
     }
     let mut length = [0; 4];
     body.read_exact(&mut length)?;
@@ -460,7 +530,10 @@ fn read_head(body: &mut impl Read) -> io::Result<Head> {
 /// Checks length and checksum. Returns the length without the trailer, or what is wrong.
 fn verify(mut file: &File) -> io::Result<Result<u64, String>> {
     let total = file.metadata()?.len();
-    let Some(length) = total.checked_sub(TRAILER_BYTES as u64).filter(|length| *length >= 12) else {
+    let Some(length) = total
+        .checked_sub(TRAILER_BYTES as u64)
+        .filter(|length| *length >= 12)
+    else {
         return Ok(Err("it is too short".into()));
     };
     file.seek(SeekFrom::Start(0))?;
@@ -493,10 +566,19 @@ mod tests {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
         for errno in [libc::ENOSPC, libc::EDQUOT] {
-            assert!(dir.write_by(&SnapshotMeta::default(), fails(errno))?.is_none(), "error {errno}");
-            assert_eq!(fs::read_dir(tmp.path()).expect("lists").count(), 0, "half of it takes no space");
+            assert!(
+                dir.write_by(&SnapshotMeta::default(), fails(errno))?
+                    .is_none(),
+                "error {errno}"
+            );
+            assert_eq!(
+                fs::read_dir(tmp.path()).expect("lists").count(),
+                0,
+                "half of it takes no space"
+            );
         }
-        dir.write_by(&SnapshotMeta::default(), fails(libc::EIO)).expect_err("the disk is broken");
+        dir.write_by(&SnapshotMeta::default(), fails(libc::EIO))
+            .expect_err("the disk is broken");
         Ok(())
     }
 
@@ -516,7 +598,10 @@ mod tests {
         let dir = SnapshotDir::open(tmp.path())?;
         let at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
         let write = |index| {
-            let meta = SnapshotMeta { last_log_id: at(index), ..SnapshotMeta::default() };
+            let meta = SnapshotMeta {
+                last_log_id: at(index),
+                ..SnapshotMeta::default()
+            };
             dir.write_by(&meta, |tmp| fs::write(tmp, "state"))
         };
         write(10)?;
@@ -524,7 +609,10 @@ mod tests {
         std::os::unix::fs::symlink(&unreadable, &unreadable).expect("links to itself");
         dir.distrust_newest();
         write(15)?;
-        assert!(!dir.remove_older()? && dir.path_of(at(15)).exists(), "it is the newest that can be read");
+        assert!(
+            !dir.remove_older()? && dir.path_of(at(15)).exists(),
+            "it is the newest that can be read"
+        );
         write(30)?;
         assert!(dir.remove_older()?, "the newest can be read again");
         assert_eq!(dir.list()?, [dir.path_of(at(30))]);
@@ -535,7 +623,9 @@ mod tests {
     fn two(dir: &SnapshotDir, bytes: u64) -> [PathBuf; 2] {
         [1, 2].map(|index| {
             let path = dir.path.join(format!("snapshot-{index:020}-1"));
-            File::create(&path).and_then(|file| file.set_len(bytes)).expect("creates");
+            File::create(&path)
+                .and_then(|file| file.set_len(bytes))
+                .expect("creates");
             path
         })
     }
@@ -548,8 +638,13 @@ mod tests {
         let mut incoming = dir.receive()?;
         assert!(old.exists() && new.exists(), "there is room for all");
         // It turns out to be larger than the disk.
-        incoming.file = File::options().write(true).open("/dev/full").expect("opens");
-        let error = dir.append(&mut incoming, b"more").expect_err("it is still too large");
+        incoming.file = File::options()
+            .write(true)
+            .open("/dev/full")
+            .expect("opens");
+        let error = dir
+            .append(&mut incoming, b"more")
+            .expect_err("it is still too large");
         assert!(durable::is_full(&error), "{error}");
         assert!(!old.exists() && new.exists());
 
@@ -559,9 +654,20 @@ mod tests {
         assert!(old.exists(), "it may be the only one that is left");
         dir.is_newest_bad.store(false, Ordering::Release);
         let mut incoming = dir.receive()?;
-        assert!(!old.exists() && new.exists(), "there is no room for a third one");
-        dir.append(&mut incoming, b"all ").and_then(|()| dir.append(&mut incoming, b"there")).expect("fits");
-        assert_eq!(incoming.finish().and_then(|file| file.read_at(0, 100)).expect("reads"), b"all there");
+        assert!(
+            !old.exists() && new.exists(),
+            "there is no room for a third one"
+        );
+        dir.append(&mut incoming, b"all ")
+            .and_then(|()| dir.append(&mut incoming, b"there"))
+            .expect("fits");
+        assert_eq!(
+            incoming
+                .finish()
+                .and_then(|file| file.read_at(0, 100))
+                .expect("reads"),
+            b"all there"
+        );
         Ok(())
     }
 }

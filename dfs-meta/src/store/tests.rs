@@ -59,9 +59,19 @@ fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
 
 fn session(index: u64, bytes: usize) -> Entry {
     let description = "x".repeat(bytes);
-    let command = Command::OpenSession { client_id: dfs_common::Uuid::random(), description };
-    let batch = Batch { now_ns: i64::try_from(index).unwrap(), entropy: 0, commands: vec![command] };
-    Entry { log_id: at(index), payload: EntryPayload::Normal(Arc::new(batch)) }
+    let command = Command::OpenSession {
+        client_id: dfs_common::Uuid::random(),
+        description,
+    };
+    let batch = Batch {
+        now_ns: i64::try_from(index).unwrap(),
+        entropy: 0,
+        commands: vec![command],
+    };
+    Entry {
+        log_id: at(index),
+        payload: EntryPayload::Normal(Arc::new(batch)),
+    }
 }
 
 #[test]
@@ -75,7 +85,9 @@ async fn everything_acknowledged_is_there_after_a_restart() {
     let mut log = LogStore::open(dir.path()).unwrap();
     assert!(log.is_blank());
     log.save_vote(&Vote::new(7, 3)).await.unwrap();
-    log.blocking_append((0..100).map(|index| session(index, 100))).await.unwrap();
+    log.blocking_append((0..100).map(|index| session(index, 100)))
+        .await
+        .unwrap();
     log.save_committed(Some(at(90))).await.unwrap();
     log.truncate(at(95)).await.unwrap();
     log.purge(at(9)).await.unwrap();
@@ -88,10 +100,19 @@ async fn everything_acknowledged_is_there_after_a_restart() {
     assert!(!log.is_blank());
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(7, 3)));
     assert_eq!(log.read_committed().await.unwrap(), Some(at(90)));
-    let state = LogState { last_purged_log_id: Some(at(9)), last_log_id: Some(at(95)) };
+    let state = LogState {
+        last_purged_log_id: Some(at(9)),
+        last_log_id: Some(at(95)),
+    };
     assert_eq!(log.get_log_state().await.unwrap(), state);
     let after = log.try_get_log_entries(..).await.unwrap();
-    assert_eq!(after.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), (10..96).collect::<Vec<_>>());
+    assert_eq!(
+        after
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>(),
+        (10..96).collect::<Vec<_>>()
+    );
     assert_eq!(after, before, "what comes from disk is what was in memory");
 }
 
@@ -103,7 +124,10 @@ async fn what_conflicts_with_a_snapshot_goes_when_the_log_is_purged_for_it() -> 
     // The snapshot has another entry 10, committed in a later term.
     let agreed = LogId::new(openraft::CommittedLeaderId::new(2, 2), 10);
     log.purge(agreed).await?;
-    let state = LogState { last_purged_log_id: Some(agreed), last_log_id: Some(agreed) };
+    let state = LogState {
+        last_purged_log_id: Some(agreed),
+        last_log_id: Some(agreed),
+    };
     assert_eq!(log.get_log_state().await?, state);
     log.close().await?;
     drop(log);
@@ -115,7 +139,9 @@ async fn what_conflicts_with_a_snapshot_goes_when_the_log_is_purged_for_it() -> 
 async fn messages_to_followers_are_limited_in_bytes_but_never_empty() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(dir.path()).unwrap();
-    log.blocking_append((0..8).map(|index| session(index, 1 << 20))).await.unwrap();
+    log.blocking_append((0..8).map(|index| session(index, 1 << 20)))
+        .await
+        .unwrap();
     log.blocking_append([session(8, 5 << 20)]).await.unwrap();
     assert_eq!(log.limited_get_log_entries(0, 9).await.unwrap().len(), 1);
     assert_eq!(log.limited_get_log_entries(8, 9).await.unwrap().len(), 1);
@@ -126,10 +152,17 @@ async fn old_entries_leave_memory_and_are_read_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(dir.path()).unwrap();
     for round in 0..50 {
-        log.blocking_append((0..100).map(|index| session(round * 100 + index, 10))).await.unwrap();
+        log.blocking_append((0..100).map(|index| session(round * 100 + index, 10)))
+            .await
+            .unwrap();
     }
     let all = log.try_get_log_entries(0..5000).await.unwrap();
-    assert_eq!(all.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), (0..5000).collect::<Vec<_>>());
+    assert_eq!(
+        all.iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>(),
+        (0..5000).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test]
@@ -138,7 +171,8 @@ async fn a_purged_log_gives_its_space_back() -> Outcome {
     let mut log = LogStore::open_with(dir.path(), 1 << 20)?;
     let mut next = 0;
     for _ in 0..20 {
-        log.blocking_append((next..next + 100).map(|index| session(index, 20_000))).await?;
+        log.blocking_append((next..next + 100).map(|index| session(index, 20_000)))
+            .await?;
         next += 100;
         log.purge(at(next - 10)).await?;
         // In total, 40 MB are written.
@@ -149,7 +183,10 @@ async fn a_purged_log_gives_its_space_back() -> Outcome {
     drop(log);
     let mut log = LogStore::open(dir.path())?;
     assert_eq!(log.try_get_log_entries(..).await?.len(), 9);
-    assert_eq!(log.get_log_state().await?.last_purged_log_id, Some(at(next - 10)));
+    assert_eq!(
+        log.get_log_state().await?.last_purged_log_id,
+        Some(at(next - 10))
+    );
     Ok(())
 }
 
@@ -159,7 +196,11 @@ fn walk(path: &Path) -> u64 {
         .map(|entry| {
             let entry = entry.unwrap();
             let meta = entry.metadata().unwrap();
-            if meta.is_dir() { walk(&entry.path()) } else { meta.len() }
+            if meta.is_dir() {
+                walk(&entry.path())
+            } else {
+                meta.len()
+            }
         })
         .sum()
 }
@@ -169,9 +210,19 @@ fn a_log_of_an_earlier_version_is_refused_and_kept() -> Outcome {
     for left in ["CURRENT", "log-0001"] {
         let dir = tempfile::tempdir()?;
         fs::write(dir.path().join(left), "kept")?;
-        let error = LogStore::open(dir.path()).err().expect("refused").to_string();
-        assert!(error.contains(left) && error.contains("dfsctl meta backup"), "{error}");
-        assert_eq!(fs::read_dir(dir.path())?.count(), 1, "nothing is made or removed");
+        let error = LogStore::open(dir.path())
+            .err()
+            .expect("refused")
+            .to_string();
+        assert!(
+            error.contains(left) && error.contains("dfsctl meta backup"),
+            "{error}"
+        );
+        assert_eq!(
+            fs::read_dir(dir.path())?.count(),
+            1,
+            "nothing is made or removed"
+        );
     }
     Ok(())
 }
@@ -183,9 +234,14 @@ fn a_record_whose_own_checksum_is_wrong_is_named() -> Outcome {
     journal.put_entries(&[(0, encoded(&blank(0))), (1, b"\x02 no such thing".to_vec())])?;
     journal.flush()?;
     drop(journal);
-    let error = LogStore::open(dir.path()).err().expect("refused").to_string();
+    let error = LogStore::open(dir.path())
+        .err()
+        .expect("refused")
+        .to_string();
     assert!(
-        error.contains("entry 1") && error.contains("journal-0000000001") && error.contains("start this node again"),
+        error.contains("entry 1")
+            && error.contains("journal-0000000001")
+            && error.contains("start this node again"),
         "{error}"
     );
     Ok(())
@@ -203,7 +259,10 @@ fn an_intact_log_of_another_version_is_not_called_damaged() -> Outcome {
     let check = |error: StoreError| {
         let text = error.to_string();
         assert!(matches!(error, StoreError::Version { .. }), "{text}");
-        assert!(text.contains("entry 1") && text.contains("journal-0000000001"), "{text}");
+        assert!(
+            text.contains("entry 1") && text.contains("journal-0000000001"),
+            "{text}"
+        );
     };
     for record in [b"\x63 another format".to_vec(), encoded(&())] {
         let (dir, journal) = put(record)?;
@@ -229,8 +288,14 @@ async fn a_missing_beginning_is_named() -> Outcome {
     log.close().await?;
     drop(log);
     fs::remove_file(dir.path().join("journal-0000000001"))?;
-    let error = LogStore::open(dir.path()).err().expect("refused").to_string();
-    assert!(error.contains("entry 0") && error.contains("missing"), "{error}");
+    let error = LogStore::open(dir.path())
+        .err()
+        .expect("refused")
+        .to_string();
+    assert!(
+        error.contains("entry 0") && error.contains("missing"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -242,7 +307,10 @@ fn a_hole_is_named() -> Outcome {
     journal.put_entries(&[record(0), record(2)])?;
     journal.flush()?;
     drop(journal);
-    let error = LogStore::open(dir.path()).err().expect("refused").to_string();
+    let error = LogStore::open(dir.path())
+        .err()
+        .expect("refused")
+        .to_string();
     assert!(error.contains("entry 1"), "{error}");
     Ok(())
 }
@@ -257,7 +325,11 @@ async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
     log.close().await?;
     drop(log);
     let mut log = LogStore::open(dir.path())?;
-    assert_eq!(log.last_index(), Some(7), "what was cut off is not asked for");
+    assert_eq!(
+        log.last_index(),
+        Some(7),
+        "what was cut off is not asked for"
+    );
     log.save_vote(&Vote::new(2, 1)).await?;
     log.blocking_append((8..20).map(blank)).await?;
     log.close().await?;
@@ -268,13 +340,21 @@ async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
         change(&journal)?;
         Ok(journal.flush()?)
     };
-    let refused = || LogStore::open(dir.path()).err().expect("refused").to_string();
+    let refused = || {
+        LogStore::open(dir.path())
+            .err()
+            .expect("refused")
+            .to_string()
+    };
     change(&|journal| {
         journal.truncate(19);
         Ok(())
     })?;
     let error = refused();
-    assert!(error.contains("up to 19, and it ends at 18") && error.contains("start this node again"), "{error}");
+    assert!(
+        error.contains("up to 19, and it ends at 18") && error.contains("start this node again"),
+        "{error}"
+    );
     change(&|journal| journal.put_entries(&[(19, encoded(&blank(19)))]))?;
     drop(LogStore::open(dir.path())?);
     change(&|journal| {
@@ -299,16 +379,23 @@ async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
 async fn a_damaged_end_that_was_acknowledged_is_refused_and_kept() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open(dir.path())?;
-    log.blocking_append((0..10).map(|index| session(index, 100))).await?;
+    log.blocking_append((0..10).map(|index| session(index, 100)))
+        .await?;
     log.close().await?;
     drop(log);
     let path = dir.path().join("journal-0000000001");
     let mut bytes = fs::read(&path)?;
-    let last = bytes.iter().rposition(|byte| *byte != 0).ok_or("it is empty")?;
+    let last = bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .ok_or("it is empty")?;
     bytes[last] ^= 1;
     fs::write(&path, &bytes)?;
     for _ in 0..2 {
-        let error = LogStore::open(dir.path()).err().expect("refused").to_string();
+        let error = LogStore::open(dir.path())
+            .err()
+            .expect("refused")
+            .to_string();
         assert!(error.contains("up to 9, and it ends at 8"), "{error}");
         assert_eq!(fs::read(&path)?, bytes, "it may be needed still");
     }
@@ -328,16 +415,26 @@ async fn snapshots(dir: &Path, upto: &[u64]) -> Replica {
     let mut replica = open_replica(dir, None).unwrap();
     let mut next = 1;
     for upto in upto {
-        replica.apply((next..=*upto).map(|index| session(index, 5))).await.unwrap();
+        replica
+            .apply((next..=*upto).map(|index| session(index, 5)))
+            .await
+            .unwrap();
         next = upto + 1;
-        replica.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        replica
+            .get_snapshot_builder()
+            .await
+            .build_snapshot()
+            .await
+            .unwrap();
     }
     replica
 }
 
 fn files(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir.join("snapshots")).unwrap();
-    let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    let mut names: Vec<_> = entries
+        .map(|e| e.unwrap().file_name().to_string_lossy().into_owned())
+        .collect();
     names.sort();
     names
 }
@@ -353,7 +450,9 @@ async fn the_newest_two_snapshots_are_kept_and_the_newest_is_restored() {
     assert_eq!((restored.applied(), restored.now_ns()), (Some(at(30)), 30));
     let bytes = |replica: &Replica| {
         let mut bytes = Vec::new();
-        replica.peek(|state| state.write_snapshot(&mut bytes)).unwrap();
+        replica
+            .peek(|state| state.write_snapshot(&mut bytes))
+            .unwrap();
         bytes
     };
     assert_eq!(bytes(&restored), bytes(&replica));
@@ -374,8 +473,14 @@ async fn a_damaged_snapshot_is_passed_over_if_the_log_reaches_back() {
         assert!(!newest.exists(), "the damaged one is put aside");
     }
     fs::write(&newest, &good[..good.len() - 3]).unwrap();
-    let error = open_replica(dir.path(), Some(15)).err().expect("refused").to_string();
-    assert!(error.contains("index 15") && error.contains("ends at 10"), "{error}");
+    let error = open_replica(dir.path(), Some(15))
+        .err()
+        .expect("refused")
+        .to_string();
+    assert!(
+        error.contains("index 15") && error.contains("ends at 10"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -404,10 +509,27 @@ async fn a_snapshot_that_cannot_be_opened_or_deleted_hinders_no_other() {
     fs::create_dir(&oldest).unwrap();
     let mut replica = open_replica(dir.path(), Some(10)).unwrap();
     assert_eq!(replica.applied().map(|id| id.index), Some(10));
-    replica.apply((11..=30).map(|index| session(index, 5))).await.unwrap();
-    replica.get_snapshot_builder().await.build_snapshot().await.unwrap();
-    assert!(oldest.exists() && files(dir.path()).len() == 3, "the older good one has gone");
-    assert_eq!(open_replica(dir.path(), Some(30)).unwrap().applied().map(|id| id.index), Some(30));
+    replica
+        .apply((11..=30).map(|index| session(index, 5)))
+        .await
+        .unwrap();
+    replica
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
+    assert!(
+        oldest.exists() && files(dir.path()).len() == 3,
+        "the older good one has gone"
+    );
+    assert_eq!(
+        open_replica(dir.path(), Some(30))
+            .unwrap()
+            .applied()
+            .map(|id| id.index),
+        Some(30)
+    );
     assert!(replica.begin_receiving_snapshot().await.is_ok());
 }
 
@@ -427,8 +549,14 @@ async fn a_snapshot_of_another_version_is_left_alone() {
         bytes[end..].copy_from_slice(&crc.to_le_bytes());
         fs::write(&newest, &bytes).unwrap();
         let error = open_replica(dir.path(), None).err().expect("refused");
-        assert!(matches!(error, StoreError::Version { .. }), "byte {at}: {error}");
-        assert!(fs::read(&newest).unwrap() == bytes, "the right version needs it");
+        assert!(
+            matches!(error, StoreError::Version { .. }),
+            "byte {at}: {error}"
+        );
+        assert!(
+            fs::read(&newest).unwrap() == bytes,
+            "the right version needs it"
+        );
     }
 }
 
@@ -438,10 +566,20 @@ async fn an_older_snapshot_is_not_installed() {
     let mut ahead = snapshots(dirs[0].path(), &[20]).await;
     let mut behind = snapshots(dirs[1].path(), &[10]).await;
     let old = behind.get_current_snapshot().await.unwrap().unwrap();
-    ahead.install_snapshot(&old.meta, old.snapshot).await.unwrap();
+    ahead
+        .install_snapshot(&old.meta, old.snapshot)
+        .await
+        .unwrap();
     assert_eq!(ahead.applied(), Some(at(20)));
     let new = ahead.get_current_snapshot().await.unwrap().unwrap();
-    behind.install_snapshot(&new.meta, new.snapshot).await.unwrap();
+    behind
+        .install_snapshot(&new.meta, new.snapshot)
+        .await
+        .unwrap();
     assert_eq!(behind.applied(), Some(at(20)));
-    assert_eq!(open_replica(dirs[1].path(), Some(20)).unwrap().applied(), Some(at(20)), "it is on disk too");
+    assert_eq!(
+        open_replica(dirs[1].path(), Some(20)).unwrap().applied(),
+        Some(at(20)),
+        "it is on disk too"
+    );
 }

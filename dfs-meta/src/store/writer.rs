@@ -44,15 +44,31 @@ const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 /// A change of the log.
 pub(crate) enum Request {
     /// Entries by index. `committed` is written along with them, because it need not be recent.
-    Append { records: Vec<(u64, Vec<u8>)>, committed: Option<Vec<u8>>, callback: LogFlushed<TypeConfig> },
+    Append {
+        records: Vec<(u64, Vec<u8>)>,
+        committed: Option<Vec<u8>>,
+        callback: LogFlushed<TypeConfig>,
+    },
     /// A vote and its encoded record.
-    Vote { vote: Vote, bytes: Vec<u8>, committed: Option<Vec<u8>>, done: Done },
+    Vote {
+        vote: Vote,
+        bytes: Vec<u8>,
+        committed: Option<Vec<u8>>,
+        done: Done,
+    },
     /// Discards the entries from this index on.
     Truncate { since: u64, done: Done },
     /// Discards the entries up to this index. `bytes` is the encoded position.
-    Purge { upto: u64, bytes: Vec<u8>, done: Done },
+    Purge {
+        upto: u64,
+        bytes: Vec<u8>,
+        done: Done,
+    },
     /// Ends the thread after a last flush.
-    Close { committed: Option<Vec<u8>>, done: Done },
+    Close {
+        committed: Option<Vec<u8>>,
+        done: Done,
+    },
 }
 
 /// Where the outcome of a request goes.
@@ -80,7 +96,9 @@ impl Progress {
     /// How long the disk has owed an answer.
     pub(crate) fn silence(&self) -> Duration {
         let unanswered = self.unanswered.lock();
-        unanswered.since.map_or(Duration::ZERO, |since| since.elapsed())
+        unanswered
+            .since
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Gives the disk its time anew, because this process did not run either.
@@ -117,20 +135,41 @@ enum Runs {
 
 impl Writer {
     /// Starts the thread.
-    pub(crate) fn start(disk: Arc<Journal>, mark: Mark, progress: Arc<Progress>) -> Result<Self, StoreError> {
+    pub(crate) fn start(
+        disk: Arc<Journal>,
+        mark: Mark,
+        progress: Arc<Progress>,
+    ) -> Result<Self, StoreError> {
         let (queue, requests) = sync_channel(QUEUE_MAX);
         let path = disk.path().to_owned();
-        progress.size_bytes.store(disk.size_bytes(), Ordering::Relaxed);
+        progress
+            .size_bytes
+            .store(disk.size_bytes(), Ordering::Relaxed);
         let reach = mark.noted();
-        let thread = Thread { disk, mark, reach, progress: progress.clone(), committed_at: None, failed: None };
+        let thread = Thread {
+            disk,
+            mark,
+            reach,
+            progress: progress.clone(),
+            committed_at: None,
+            failed: None,
+        };
         if machine::simulated().is_some() {
-            return Ok(Self { queue, progress, runs: Runs::Turns(Arc::new(Mutex::new((thread, requests)))) });
+            return Ok(Self {
+                queue,
+                progress,
+                runs: Runs::Turns(Arc::new(Mutex::new((thread, requests)))),
+            });
         }
         let thread = Builder::new()
             .name("raft-log".into())
             .spawn(move || thread.run(&requests))
             .map_err(StoreError::io(path))?;
-        Ok(Self { queue, progress, runs: Runs::Thread(Some(thread)) })
+        Ok(Self {
+            queue,
+            progress,
+            runs: Runs::Thread(Some(thread)),
+        })
     }
 
     /// Queues a request.
@@ -174,7 +213,10 @@ impl Drop for Writer {
 
 /// An answer that waits for the flush.
 enum Answer {
-    Append { next: u64, callback: LogFlushed<TypeConfig> },
+    Append {
+        next: u64,
+        callback: LogFlushed<TypeConfig>,
+    },
     Done(Done),
 }
 
@@ -222,37 +264,60 @@ impl Thread {
         let mut answers = Vec::new();
         let mut open = true;
         let mut result = Ok(());
-        for request in std::iter::once(first).chain(requests.try_iter()).take(FLUSH_REQUESTS_MAX) {
+        for request in std::iter::once(first)
+            .chain(requests.try_iter())
+            .take(FLUSH_REQUESTS_MAX)
+        {
             open &= !matches!(request, Request::Close { .. });
             let (done, answer) = self.change(request);
             answers.push(answer);
             result = result.and(done);
         }
-        let appends = answers.iter().any(|answer| matches!(answer, Answer::Append { .. }));
+        let appends = answers
+            .iter()
+            .any(|answer| matches!(answer, Answer::Append { .. }));
         let result = result.and_then(|()| self.disk.flush());
         if appends {
             crash::point(Point::LogFlushed);
         }
         // After a failure, it is unknown how far the log reaches.
-        let result = if self.failed.is_none() { result.and_then(|()| self.mark.note(self.reach)) } else { result };
+        let result = if self.failed.is_none() {
+            result.and_then(|()| self.mark.note(self.reach))
+        } else {
+            result
+        };
         self.answer(result, answers);
         open
     }
 
     fn change(&mut self, request: Request) -> (io::Result<()>, Answer) {
         match request {
-            Request::Append { records, committed, callback } => {
+            Request::Append {
+                records,
+                committed,
+                callback,
+            } => {
                 let next = records.last().map_or(0, |(index, _)| index + 1);
                 self.reach.next = self.reach.next.max(next);
-                let due = self.committed_at.is_none_or(|at| at.elapsed() >= COMMITTED_INTERVAL);
+                let due = self
+                    .committed_at
+                    .is_none_or(|at| at.elapsed() >= COMMITTED_INTERVAL);
                 let committed = committed.filter(|_| due);
                 if committed.is_some() {
                     self.committed_at = Some(Instant::now());
                 }
                 self.committed(committed);
-                (self.disk.put_entries(&records), Answer::Append { next, callback })
+                (
+                    self.disk.put_entries(&records),
+                    Answer::Append { next, callback },
+                )
             }
-            Request::Vote { vote, bytes, committed, done } => {
+            Request::Vote {
+                vote,
+                bytes,
+                committed,
+                done,
+            } => {
                 self.reach.vote = Some(vote);
                 self.committed(committed);
                 self.disk.put_vote(bytes);
@@ -307,6 +372,8 @@ impl Thread {
     }
 
     fn note_size(&self) {
-        self.progress.size_bytes.store(self.disk.size_bytes(), Ordering::Relaxed);
+        self.progress
+            .size_bytes
+            .store(self.disk.size_bytes(), Ordering::Relaxed);
     }
 }

@@ -2,7 +2,10 @@
 
 use dfs_common::{
     Uuid,
-    disk::{DiskEvent, DiskNotice, DiskReport, ScrubOrder, ScrubPass, ScrubReport, ScrubState, ScrubVerb},
+    disk::{
+        DiskEvent, DiskNotice, DiskReport, ScrubOrder, ScrubPass, ScrubReport, ScrubState,
+        ScrubVerb,
+    },
 };
 
 use super::{id_bytes, malformed};
@@ -14,13 +17,18 @@ const TEXT_MAX: usize = 300;
 /// Removes control characters from the text of a node, and limits its length.
 #[must_use]
 pub fn clean(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect()
+    text.chars()
+        .filter(|c| !c.is_control())
+        .take(TEXT_MAX)
+        .collect()
 }
 
 /// # Errors
 /// Not 16 bytes, or zero.
 pub fn disk_id(bytes: &[u8]) -> Result<Uuid, RpcError> {
-    Uuid::from_slice(bytes).filter(|id| !id.is_zero()).ok_or_else(|| malformed("disk id"))
+    Uuid::from_slice(bytes)
+        .filter(|id| !id.is_zero())
+        .ok_or_else(|| malformed("disk id"))
 }
 
 impl From<&DiskReport> for v1::DiskReport {
@@ -52,7 +60,11 @@ impl TryFrom<v1::DiskReport> for DiskReport {
             used_bytes: wire.used_bytes,
             chunk_count: wire.chunk_count,
             quarantined: (wire.quarantined_copies, wire.quarantined_bytes),
-            scrub: wire.scrub.map(ScrubReport::try_from).transpose()?.unwrap_or_default(),
+            scrub: wire
+                .scrub
+                .map(ScrubReport::try_from)
+                .transpose()?
+                .unwrap_or_default(),
         })
     }
 }
@@ -84,8 +96,16 @@ impl TryFrom<v1::ScrubReport> for ScrubReport {
             chunks: wire.chunks,
             bytes: wire.bytes,
             bad: wire.bad,
-            done: if wire.done.is_finite() { wire.done.clamp(0.0, 1.0) } else { 0.0 },
-            bytes_per_s: if wire.bytes_per_s.is_finite() { wire.bytes_per_s.max(0.0) } else { 0.0 },
+            done: if wire.done.is_finite() {
+                wire.done.clamp(0.0, 1.0)
+            } else {
+                0.0
+            },
+            bytes_per_s: if wire.bytes_per_s.is_finite() {
+                wire.bytes_per_s.max(0.0)
+            } else {
+                0.0
+            },
             eta_ms: wire.eta_ms,
             next_ns: wire.next_ns,
             last: wire.last.map(Into::into),
@@ -94,14 +114,42 @@ impl TryFrom<v1::ScrubReport> for ScrubReport {
 }
 
 impl From<ScrubPass> for v1::ScrubPass {
-    fn from(ScrubPass { started_ns, ended_ns, chunks, bytes, bad }: ScrubPass) -> Self {
-        Self { started_ns, ended_ns, chunks, bytes, bad }
+    fn from(
+        ScrubPass {
+            started_ns,
+            ended_ns,
+            chunks,
+            bytes,
+            bad,
+        }: ScrubPass,
+    ) -> Self {
+        Self {
+            started_ns,
+            ended_ns,
+            chunks,
+            bytes,
+            bad,
+        }
     }
 }
 
 impl From<v1::ScrubPass> for ScrubPass {
-    fn from(v1::ScrubPass { started_ns, ended_ns, chunks, bytes, bad }: v1::ScrubPass) -> Self {
-        Self { started_ns, ended_ns, chunks, bytes, bad }
+    fn from(
+        v1::ScrubPass {
+            started_ns,
+            ended_ns,
+            chunks,
+            bytes,
+            bad,
+        }: v1::ScrubPass,
+    ) -> Self {
+        Self {
+            started_ns,
+            ended_ns,
+            chunks,
+            bytes,
+            bad,
+        }
     }
 }
 
@@ -151,7 +199,10 @@ pub fn scrub_verb(wire: i32) -> Result<ScrubVerb, RpcError> {
 
 impl From<ScrubOrder> for v1::ScrubOrder {
     fn from(ScrubOrder { number, verb }: ScrubOrder) -> Self {
-        Self { number, verb: scrub_verb_to_wire(verb).into() }
+        Self {
+            number,
+            verb: scrub_verb_to_wire(verb).into(),
+        }
     }
 }
 
@@ -159,7 +210,10 @@ impl TryFrom<v1::ScrubOrder> for ScrubOrder {
     type Error = RpcError;
 
     fn try_from(wire: v1::ScrubOrder) -> Result<Self, RpcError> {
-        Ok(Self { number: wire.number, verb: scrub_verb(wire.verb)? })
+        Ok(Self {
+            number: wire.number,
+            verb: scrub_verb(wire.verb)?,
+        })
     }
 }
 
@@ -167,13 +221,18 @@ impl From<&DiskNotice> for v1::DiskNotice {
     fn from(notice: &DiskNotice) -> Self {
         use v1::disk_notice::What;
         let what = match &notice.what {
-            DiskEvent::Failed { reason, copies } => {
-                What::Failed(v1::DiskFailure { reason: reason.clone(), copies: *copies })
-            }
+            DiskEvent::Failed { reason, copies } => What::Failed(v1::DiskFailure {
+                reason: reason.clone(),
+                copies: *copies,
+            }),
             DiskEvent::Returned => What::Returned(v1::DiskReturn {}),
             DiskEvent::Pass(pass) => What::Pass((*pass).into()),
         };
-        Self { disk_id: id_bytes(notice.id.as_bytes()), disk: notice.path.clone(), what: Some(what) }
+        Self {
+            disk_id: id_bytes(notice.id.as_bytes()),
+            disk: notice.path.clone(),
+            what: Some(what),
+        }
     }
 }
 
@@ -183,11 +242,18 @@ impl TryFrom<v1::DiskNotice> for DiskNotice {
     fn try_from(wire: v1::DiskNotice) -> Result<Self, RpcError> {
         use v1::disk_notice::What;
         let what = match wire.what.ok_or_else(|| malformed("notice of a disk"))? {
-            What::Failed(v1::DiskFailure { reason, copies }) => DiskEvent::Failed { reason: clean(&reason), copies },
+            What::Failed(v1::DiskFailure { reason, copies }) => DiskEvent::Failed {
+                reason: clean(&reason),
+                copies,
+            },
             What::Returned(v1::DiskReturn {}) => DiskEvent::Returned,
             What::Pass(pass) => DiskEvent::Pass(pass.into()),
         };
-        Ok(Self { id: disk_id(&wire.disk_id)?, path: clean(&wire.disk), what })
+        Ok(Self {
+            id: disk_id(&wire.disk_id)?,
+            path: clean(&wire.disk),
+            what,
+        })
     }
 }
 
@@ -197,8 +263,19 @@ mod tests {
 
     #[test]
     fn reports_and_notices_survive_the_wire() {
-        let pass = ScrubPass { started_ns: -1, ended_ns: 5, chunks: 6, bytes: 7, bad: 1 };
-        for state in [ScrubState::Off, ScrubState::Waiting, ScrubState::Running, ScrubState::Paused] {
+        let pass = ScrubPass {
+            started_ns: -1,
+            ended_ns: 5,
+            chunks: 6,
+            bytes: 7,
+            bad: 1,
+        };
+        for state in [
+            ScrubState::Off,
+            ScrubState::Waiting,
+            ScrubState::Running,
+            ScrubState::Paused,
+        ] {
             let scrub = ScrubReport {
                 state,
                 started_ns: 3,
@@ -221,12 +298,25 @@ mod tests {
                 quarantined: (1, 2),
                 scrub,
             };
-            assert_eq!(DiskReport::try_from(v1::DiskReport::from(&report)), Ok(report));
+            assert_eq!(
+                DiskReport::try_from(v1::DiskReport::from(&report)),
+                Ok(report)
+            );
         }
-        let failed = DiskEvent::Failed { reason: "EIO".into(), copies: 3 };
+        let failed = DiskEvent::Failed {
+            reason: "EIO".into(),
+            copies: 3,
+        };
         for what in [failed, DiskEvent::Returned, DiskEvent::Pass(pass)] {
-            let notice = DiskNotice { id: Uuid([2; 16]), path: "/e".into(), what };
-            assert_eq!(DiskNotice::try_from(v1::DiskNotice::from(&notice)), Ok(notice));
+            let notice = DiskNotice {
+                id: Uuid([2; 16]),
+                path: "/e".into(),
+                what,
+            };
+            assert_eq!(
+                DiskNotice::try_from(v1::DiskNotice::from(&notice)),
+                Ok(notice)
+            );
         }
         for verb in [ScrubVerb::Start, ScrubVerb::Pause, ScrubVerb::Resume] {
             let order = ScrubOrder { number: 7, verb };
@@ -236,11 +326,36 @@ mod tests {
 
     #[test]
     fn nonsense_is_refused_and_texts_are_cleaned() {
-        let wire = v1::DiskReport { disk_id: vec![1; 16].into(), path: "a\nb\u{1b}[0m".into(), ..Default::default() };
-        assert_eq!(DiskReport::try_from(wire.clone()).map(|report| report.path), Ok("ab[0m".into()));
-        assert!(DiskReport::try_from(v1::DiskReport { disk_id: vec![0; 16].into(), ..wire }).is_err());
+        let wire = v1::DiskReport {
+            disk_id: vec![1; 16].into(),
+            path: "a\nb\u{1b}[0m".into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            DiskReport::try_from(wire.clone()).map(|report| report.path),
+            Ok("ab[0m".into())
+        );
+        assert!(
+            DiskReport::try_from(v1::DiskReport {
+                disk_id: vec![0; 16].into(),
+                ..wire
+            })
+            .is_err()
+        );
         assert!(ScrubReport::try_from(v1::ScrubReport::default()).is_err());
-        assert!(ScrubOrder::try_from(v1::ScrubOrder { number: 1, verb: 77 }).is_err());
-        assert!(DiskNotice::try_from(v1::DiskNotice { disk_id: vec![1; 16].into(), ..Default::default() }).is_err());
+        assert!(
+            ScrubOrder::try_from(v1::ScrubOrder {
+                number: 1,
+                verb: 77
+            })
+            .is_err()
+        );
+        assert!(
+            DiskNotice::try_from(v1::DiskNotice {
+                disk_id: vec![1; 16].into(),
+                ..Default::default()
+            })
+            .is_err()
+        );
     }
 }

@@ -25,8 +25,15 @@ pub struct Calls {
 impl Calls {
     /// Counters that `registry` reports.
     pub fn new(registry: &mut Registry) -> Self {
-        let calls = Self { answered: Family::default(), durations: latencies_by() };
-        registry.register("dfs_rpcs", "Calls answered, by method and gRPC code", calls.answered.clone());
+        let calls = Self {
+            answered: Family::default(),
+            durations: latencies_by(),
+        };
+        registry.register(
+            "dfs_rpcs",
+            "Calls answered, by method and gRPC code",
+            calls.answered.clone(),
+        );
         let help = "Time from the request to the end of the answer, by method";
         registry.register("dfs_rpc_duration_seconds", help, calls.durations.clone());
         calls
@@ -37,7 +44,10 @@ impl<S> Layer<S> for Calls {
     type Service = Counted<S>;
 
     fn layer(&self, inner: S) -> Counted<S> {
-        Counted { inner, calls: self.clone() }
+        Counted {
+            inner,
+            calls: self.clone(),
+        }
     }
 }
 
@@ -64,7 +74,12 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
         let method = path.strip_prefix("/dfs.v1.").unwrap_or(path).to_owned();
-        let mut call = Call { calls: self.calls.clone(), method, began: Instant::now(), code: Code::Cancelled };
+        let mut call = Call {
+            calls: self.calls.clone(),
+            method,
+            began: Instant::now(),
+            code: Code::Cancelled,
+        };
         let answering = self.inner.call(request);
         Box::pin(async move {
             let answer = answering.await?;
@@ -94,12 +109,21 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         // Whoever invents method names must not add time series.
-        let method =
-            if self.code == Code::Unimplemented { "other".to_owned() } else { std::mem::take(&mut self.method) };
+        let method = if self.code == Code::Unimplemented {
+            "other".to_owned()
+        } else {
+            std::mem::take(&mut self.method)
+        };
         let labels = [("method", method)];
-        self.calls.durations.get_or_create(&labels).observe(self.began.elapsed().as_secs_f64());
+        self.calls
+            .durations
+            .get_or_create(&labels)
+            .observe(self.began.elapsed().as_secs_f64());
         let [method] = labels;
-        self.calls.answered.get_or_create(&[method, ("code", format!("{:?}", self.code))]).inc();
+        self.calls
+            .answered
+            .get_or_create(&[method, ("code", format!("{:?}", self.code))])
+            .inc();
     }
 }
 
@@ -113,7 +137,10 @@ impl http_body::Body for Answer {
     type Data = Bytes;
     type Error = tonic::Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) => {

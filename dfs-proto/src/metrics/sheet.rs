@@ -5,8 +5,8 @@ use std::fmt;
 use prometheus_client::{
     collector::Collector,
     encoding::{
-        DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, EncodeMetric as _, MetricEncoder,
-        NoLabelSet,
+        DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, EncodeMetric as _,
+        MetricEncoder, NoLabelSet,
     },
     metrics::{MetricType, histogram::Histogram},
     registry::Registry,
@@ -34,7 +34,10 @@ impl<F> fmt::Debug for Figures<F> {
 
 impl<F: Fn(&mut Sheet<'_>) + Send + Sync + 'static> Collector for Figures<F> {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut sheet = Sheet { encoder, result: Ok(()) };
+        let mut sheet = Sheet {
+            encoder,
+            result: Ok(()),
+        };
         (self.0)(&mut sheet);
         sheet.result
     }
@@ -43,7 +46,9 @@ impl<F: Fn(&mut Sheet<'_>) + Send + Sync + 'static> Collector for Figures<F> {
 impl Sheet<'_> {
     /// A value that goes up and down.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) {
-        self.write(name, help, MetricType::Gauge, |mut encoder| encoder.encode_gauge(&value));
+        self.write(name, help, MetricType::Gauge, |mut encoder| {
+            encoder.encode_gauge(&value)
+        });
     }
 
     /// The same for several things, which the labels tell apart.
@@ -54,7 +59,9 @@ impl Sheet<'_> {
         values: impl IntoIterator<Item = (L, V)>,
     ) {
         self.write(name, help, MetricType::Gauge, |mut encoder| {
-            values.into_iter().try_for_each(|(labels, value)| encoder.encode_family(&labels)?.encode_gauge(&value))
+            values.into_iter().try_for_each(|(labels, value)| {
+                encoder.encode_family(&labels)?.encode_gauge(&value)
+            })
         });
     }
 
@@ -73,12 +80,23 @@ impl Sheet<'_> {
         values: impl IntoIterator<Item = (L, &'h Histogram)>,
     ) {
         self.write(name, help, MetricType::Histogram, |mut encoder| {
-            values.into_iter().try_for_each(|(labels, value)| value.encode(encoder.encode_family(&labels)?))
+            values
+                .into_iter()
+                .try_for_each(|(labels, value)| value.encode(encoder.encode_family(&labels)?))
         });
     }
 
-    fn write(&mut self, name: &str, help: &str, kind: MetricType, f: impl FnOnce(MetricEncoder<'_>) -> fmt::Result) {
-        let written = self.encoder.encode_descriptor(name, help, None, kind).and_then(f);
+    fn write(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: MetricType,
+        f: impl FnOnce(MetricEncoder<'_>) -> fmt::Result,
+    ) {
+        let written = self
+            .encoder
+            .encode_descriptor(name, help, None, kind)
+            .and_then(f);
         self.result = self.result.and(written);
     }
 }

@@ -18,7 +18,10 @@ use tokio::{runtime::Handle, sync::Notify, time::Instant};
 use super::health::{Health, Verdict};
 use crate::{
     data_dir::{self, Claim, DataDir, DataDirError, Membership, Trouble},
-    engine::{ChunkEngine as _, ChunkFacts, ChunkWriter, EngineError, Finished, StoredChunk, disk::DiskEngine},
+    engine::{
+        ChunkEngine as _, ChunkFacts, ChunkWriter, EngineError, Finished, StoredChunk,
+        disk::DiskEngine,
+    },
     pool::PoolPlace,
 };
 
@@ -89,23 +92,42 @@ impl Disk {
     /// Why its chunks cannot be used; only errors of the disk itself.
     fn start(dir: DataDir, limits: Limits) -> Result<Working, EngineError> {
         let engine = DiskEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
-        Ok(Working { dir: Mutex::new(dir), engine })
+        Ok(Working {
+            dir: Mutex::new(dir),
+            engine,
+        })
     }
 
     /// The disk in `path`. `dir` is its opened directory, or the reason that it cannot be used.
     #[must_use]
     pub fn open(path: PathBuf, dir: Result<DataDir, DataDirError>, limits: Limits) -> Self {
-        let (id, known) = dir.as_ref().map_or_else(|_| (Uuid::random(), false), |dir| (dir.disk(), true));
+        let (id, known) = dir
+            .as_ref()
+            .map_or_else(|_| (Uuid::random(), false), |dir| (dir.disk(), true));
         let works = dir
             .map_err(|error| error.to_string())
             .and_then(|dir| Self::start(dir, limits).map_err(|error| error.to_string()));
         if let Err(reason) = &works {
             tracing::error!(disk = %path.display(), reason, "cannot use a data directory; continuing with the others");
         }
-        let state = State { id, known, works: works.map(Arc::new), lost: 0 };
+        let state = State {
+            id,
+            known,
+            works: works.map(Arc::new),
+            lost: 0,
+        };
         let health = Mutex::new(Health::new(state.works.is_ok(), Instant::now()));
-        let (trouble, calls) = (Notify::new(), Mutex::default());
-        Self { path, limits, state: RwLock::new(state), health, trouble, calls, syncs: metrics::latencies() }
+        let trouble = Notify::new();
+        let calls = Mutex::default();
+        Self {
+            path,
+            limits,
+            state: RwLock::new(state),
+            health,
+            trouble,
+            calls,
+            syncs: metrics::latencies(),
+        }
     }
 
     fn state(&self) -> RwLockReadGuard<'_, State> {
@@ -121,11 +143,18 @@ impl Disk {
     }
 
     fn failed(&self, reason: &str) -> EngineError {
-        EngineError::DiskFailed { path: self.path.clone(), reason: reason.to_owned() }
+        EngineError::DiskFailed {
+            path: self.path.clone(),
+            reason: reason.to_owned(),
+        }
     }
 
     fn working(&self) -> Result<Arc<Working>, EngineError> {
-        self.state().works.as_ref().map(Arc::clone).map_err(|reason| self.failed(reason))
+        self.state()
+            .works
+            .as_ref()
+            .map(Arc::clone)
+            .map_err(|reason| self.failed(reason))
     }
 
     /// Checks that the disk was not taken out since `working` was obtained, not even for a moment.
@@ -141,13 +170,18 @@ impl Disk {
     /// [`Self::take_out`] then finds the work.
     fn enter(&self) -> Call<'_> {
         let place = PoolPlace::current();
-        self.calls().extend(place.clone().map(|place| (place, Instant::now())));
+        self.calls()
+            .extend(place.clone().map(|place| (place, Instant::now())));
         Call(self, place)
     }
 
     /// Runs `work` on the disk. If the disk is taken out meanwhile, the waiting caller is told at once, and the result
     /// does not count: chunks written after that are not in any inventory.
-    fn call<T>(&self, working: &Arc<Working>, work: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+    fn call<T>(
+        &self,
+        working: &Arc<Working>,
+        work: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let _call = self.enter();
         self.check(working)?;
         let done = self.watch(work());
@@ -189,7 +223,10 @@ impl Disk {
     ///
     /// # Errors
     /// Those of `work`, and [`EngineError::DiskFailed`] if the disk was taken out.
-    pub fn with<T>(&self, work: impl FnOnce(&DiskEngine) -> Result<T, EngineError>) -> Result<T, EngineError> {
+    pub fn with<T>(
+        &self,
+        work: impl FnOnce(&DiskEngine) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let working = self.working()?;
         self.call(&working, || work(&working.engine))
     }
@@ -216,7 +253,10 @@ impl Disk {
     ///
     /// # Errors
     /// As [`crate::engine::ChunkEngine::begin`].
-    pub(super) fn begin(self: &Arc<Self>, facts: ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError> {
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        facts: ChunkFacts,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
         let working = self.working()?;
         let inner = self.call(&working, || working.engine.begin(facts))?;
         Ok(Box::new(Watched::new(inner, self, working)))
@@ -226,7 +266,10 @@ impl Disk {
     ///
     /// # Errors
     /// As [`crate::engine::ChunkEngine::open`].
-    pub(super) fn open_chunk(self: &Arc<Self>, id: dfs_common::ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
+    pub(super) fn open_chunk(
+        self: &Arc<Self>,
+        id: dfs_common::ChunkId,
+    ) -> Result<Arc<dyn StoredChunk>, EngineError> {
         let working = self.working()?;
         let inner = self.call(&working, || working.engine.open(id))?;
         Ok(Arc::new(Watched::new(inner, self, working)))
@@ -248,7 +291,9 @@ impl Disk {
                 data_dir::probe(&self.path, self.id(), write)?;
                 match working.engine.is_in_place() {
                     Ok(true) => Ok(()),
-                    Ok(false) => Err(Trouble::Gone("its directory of chunks was removed or exchanged".into())),
+                    Ok(false) => Err(Trouble::Gone(
+                        "its directory of chunks was removed or exchanged".into(),
+                    )),
                     Err(error) => Err(Trouble::of(&error)),
                 }
             }
@@ -263,19 +308,25 @@ impl Disk {
 
     /// Checks that the directory is the one that was taken out. Returns its uuid, if it has one already.
     fn is_there(&self, node: Uuid) -> Result<Option<Uuid>, Trouble> {
-        let stamp = data_dir::identify(&self.path).map_err(|error| Trouble::Error(error.to_string()))?;
+        let stamp =
+            data_dir::identify(&self.path).map_err(|error| Trouble::Error(error.to_string()))?;
         let Some(stamp) = stamp else {
             let text = "it is empty now: start the node again to use it as a new disk";
             return Err(Trouble::Gone(text.into()));
         };
         let state = self.state();
         let is_same = stamp.uuid == node && (!state.known || stamp.disk == Some(state.id));
-        if is_same { Ok(stamp.disk) } else { Err(Trouble::Gone("another disk is in its place".into())) }
+        if is_same {
+            Ok(stamp.disk)
+        } else {
+            Err(Trouble::Gone("another disk is in its place".into()))
+        }
     }
 
     /// Whether someone has removed directories of chunks, as far as this was noticed since the last call.
     pub fn was_reduced(&self) -> bool {
-        self.working().is_ok_and(|working| working.engine.was_reduced())
+        self.working()
+            .is_ok_and(|working| working.engine.was_reduced())
     }
 
     /// Checks that the directory is still the one that was taken into use. An unmounted disk leaves an empty directory
@@ -300,12 +351,18 @@ impl Disk {
     fn judge_at(&self, probed: Result<(), Trouble>, now: Instant) -> Option<Verdict> {
         // Work may have waited for another disk before this one. While it uses several at once, progress on any of them
         // counts, but it soon waits only for the one that hangs.
-        let idle = |place: &PoolPlace, since: Instant| now.saturating_duration_since(place.advanced().max(since));
-        let hangs = self.calls().iter().any(|(place, since)| idle(place, *since) >= HANGS_AFTER);
+        let idle = |place: &PoolPlace, since: Instant| {
+            now.saturating_duration_since(place.advanced().max(since))
+        };
+        let hangs = self
+            .calls()
+            .iter()
+            .any(|(place, since)| idle(place, *since) >= HANGS_AFTER);
         let probed = match probed {
-            Ok(()) if hangs => {
-                Err(Trouble::Gone(format!("a part of it has not answered for {} s", HANGS_AFTER.as_secs())))
-            }
+            Ok(()) if hangs => Err(Trouble::Gone(format!(
+                "a part of it has not answered for {} s",
+                HANGS_AFTER.as_secs()
+            ))),
             probed => probed,
         };
         self.health().probed(probed, now)
@@ -324,25 +381,38 @@ impl Disk {
             state.works = Err(reason.to_owned());
         }
         drop(state);
-        self.calls().drain(..).for_each(|(place, _)| place.abandon());
+        self.calls()
+            .drain(..)
+            .for_each(|(place, _)| place.abandon());
     }
 
     /// Takes the disk into use again, for the node `node`. Counts its chunks, so it blocks.
     ///
     /// # Errors
     /// Why it cannot be used.
-    pub fn bring_back(&self, node: Uuid, name: &str, membership: Option<Membership>) -> Result<(), String> {
-        self.is_there(node).map_err(|trouble| format!("{trouble:?}"))?;
-        let dir = Claim::take_present(&self.path).and_then(|claim| claim.into_dir(node, name, membership));
+    pub fn bring_back(
+        &self,
+        node: Uuid,
+        name: &str,
+        membership: Option<Membership>,
+    ) -> Result<(), String> {
+        self.is_there(node)
+            .map_err(|trouble| format!("{trouble:?}"))?;
+        let dir = Claim::take_present(&self.path)
+            .and_then(|claim| claim.into_dir(node, name, membership));
         let dir = dir.map_err(|error| match error {
             // A call that hangs keeps the lock. So a disk of which a part hangs does not come back again and again.
-            DataDirError::Locked { .. } => "an earlier call has not returned, or another process uses it".into(),
+            DataDirError::Locked { .. } => {
+                "an earlier call has not returned, or another process uses it".into()
+            }
             error => error.to_string(),
         })?;
         let id = dir.disk();
         let working = Self::start(dir, self.limits).map_err(|error| error.to_string())?;
         let mut state = self.state_mut();
-        (state.id, state.known, state.works) = (id, true, Ok(Arc::new(working)));
+        state.id = id;
+        state.known = true;
+        state.works = Ok(Arc::new(working));
         Ok(())
     }
 
@@ -352,7 +422,9 @@ impl Disk {
     /// It contradicts the stamp, or the stamp cannot be written.
     pub fn join(&self, membership: Membership) -> Result<(), DataDirError> {
         let _call = self.enter();
-        let Ok(working) = self.working() else { return Ok(()) };
+        let Ok(working) = self.working() else {
+            return Ok(());
+        };
         let joined = working.dir.lock().join(membership);
         if let Err(DataDirError::Io { .. }) = joined {
             self.trouble.notify_one();
@@ -384,7 +456,11 @@ struct Watched<T: Send + 'static> {
 
 impl<T: Send + 'static> Watched<T> {
     fn new(inner: T, disk: &Arc<Disk>, working: Arc<Working>) -> Self {
-        Self { inner: Some(inner), disk: disk.clone(), working }
+        Self {
+            inner: Some(inner),
+            disk: disk.clone(),
+            working,
+        }
     }
 }
 
@@ -393,7 +469,9 @@ impl<T: Send + 'static> Drop for Watched<T> {
     fn drop(&mut self) {
         // Declared first, so that it is dropped after `inner`.
         let call = self.disk.enter();
-        let Some(inner) = self.inner.take() else { return };
+        let Some(inner) = self.inner.take() else {
+            return;
+        };
         // The disk may hang. A thread of the pool is released when the disk is taken out, but not if it is out already.
         // A thread of the runtime must never wait, because everything else would wait with it.
         let must_not_wait = call.1.is_none() || self.disk.check(&self.working).is_err();
@@ -407,12 +485,20 @@ const HELD: &str = "it is there until it is dropped or finished";
 
 impl ChunkWriter for Watched<Box<dyn ChunkWriter>> {
     fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
-        let Self { inner, disk, working } = self;
+        let Self {
+            inner,
+            disk,
+            working,
+        } = self;
         disk.call(working, || inner.as_mut().expect(HELD).append(pieces))
     }
 
     fn finish(mut self: Box<Self>) -> Result<Finished, EngineError> {
-        let Self { inner, disk, working } = &mut *self;
+        let Self {
+            inner,
+            disk,
+            working,
+        } = &mut *self;
         // `inner` is taken only if the disk is in use. Otherwise it is cleaned up like an abandoned write.
         let began = Instant::now();
         let finished = disk.call(working, || inner.take().expect(HELD).finish())?;
@@ -427,7 +513,9 @@ impl StoredChunk for Watched<Arc<dyn StoredChunk>> {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        self.disk.call(&self.working, || self.inner.as_ref().expect(HELD).read_at(buffer, offset))
+        self.disk.call(&self.working, || {
+            self.inner.as_ref().expect(HELD).read_at(buffer, offset)
+        })
     }
 }
 
@@ -443,8 +531,18 @@ mod tests {
     #[tokio::test]
     async fn a_long_call_does_not_hang_while_it_makes_progress() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens").dirs.remove(0);
-        let disk = Arc::new(Disk::open(path, opened, Limits { share: 1, ..Limits::default() }));
+        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let disk = Arc::new(Disk::open(
+            path,
+            opened,
+            Limits {
+                share: 1,
+                ..Limits::default()
+            },
+        ));
         let chunks = dir.path().join("chunks/00/00");
         fs::create_dir_all(&chunks).expect("mkdir");
         fs::write(chunks.join(format!("{}.chunk", "00".repeat(32))), "damaged").expect("writes");
@@ -455,22 +553,38 @@ mod tests {
                 let late = Instant::now() + HANGS_AFTER;
                 assert_eq!(engine.list(None, 10)?.damaged.len(), 1, "a file was opened");
                 assert_eq!(judge(late), [None, None], "the disk has answered since");
-                assert!(matches!(judge(Instant::now() + HANGS_AFTER), [None, Some(Verdict::TakeOut(_))]));
+                assert!(matches!(
+                    judge(Instant::now() + HANGS_AFTER),
+                    [None, Some(Verdict::TakeOut(_))]
+                ));
                 Ok(())
             })
         };
-        DiskPool::new(1).run(work).await.expect("no panic").expect("lists");
+        DiskPool::new(1)
+            .run(work)
+            .await
+            .expect("no panic")
+            .expect("lists");
     }
 
     #[tokio::test]
     async fn a_call_that_hangs_takes_the_disk_out_although_probes_succeed() {
         let dir = tempfile::tempdir().expect("tmp");
-        let DataDirs { uuid, dirs, .. } = DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let DataDirs { uuid, dirs, .. } =
+            DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
         let (path, opened) = dirs.into_iter().next().expect("one");
-        let disk = Arc::new(Disk::open(path, opened, Limits { share: 1, ..Limits::default() }));
+        let disk = Arc::new(Disk::open(
+            path,
+            opened,
+            Limits {
+                share: 1,
+                ..Limits::default()
+            },
+        ));
         let (begun, begins) = tokio::sync::oneshot::channel();
         let (release, hangs) = std::sync::mpsc::channel::<()>();
-        let (pool, called) = (DiskPool::new(1), disk.clone());
+        let pool = DiskPool::new(1);
+        let called = disk.clone();
         let call = tokio::spawn(async move {
             let hang = move || {
                 called.with(|_| {
@@ -483,12 +597,22 @@ mod tests {
         });
         begins.await.expect("it runs");
         let later = Instant::now() + HANGS_AFTER;
-        assert_eq!((disk.judge(Ok(())), disk.judge(Ok(()))), (None, None), "it may be slow");
+        assert_eq!(
+            (disk.judge(Ok(())), disk.judge(Ok(()))),
+            (None, None),
+            "it may be slow"
+        );
         assert_eq!(disk.judge_at(Ok(()), later), None);
-        let Some(Verdict::TakeOut(reason)) = disk.judge_at(Ok(()), later) else { panic!("it hangs") };
+        let Some(Verdict::TakeOut(reason)) = disk.judge_at(Ok(()), later) else {
+            panic!("it hangs")
+        };
         disk.take_out(&reason);
-        call.await.expect("no panic").expect_err("the caller was told");
-        let refused = disk.bring_back(uuid, "storage-1", None).expect_err("it still hangs");
+        call.await
+            .expect("no panic")
+            .expect_err("the caller was told");
+        let refused = disk
+            .bring_back(uuid, "storage-1", None)
+            .expect_err("it still hangs");
         assert!(refused.contains("has not returned"), "{refused}");
         drop(release);
     }
@@ -496,20 +620,38 @@ mod tests {
     #[test]
     fn a_deleted_chunk_is_not_closed_on_a_thread_of_the_runtime() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens").dirs.remove(0);
-        let disk = Arc::new(Disk::open(path, opened, Limits { share: 1, ..Limits::default() }));
+        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let disk = Arc::new(Disk::open(
+            path,
+            opened,
+            Limits {
+                share: 1,
+                ..Limits::default()
+            },
+        ));
         let facts = ChunkFacts::of(ChunkId([1; 32]), b"x");
         let mut writer = disk.begin(facts.clone()).expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
         writer.finish().expect("finishes");
         let chunk = disk.open_chunk(facts.id).expect("opens");
-        assert!(disk.with(|engine| engine.delete(facts.id)).expect("deletes"));
+        assert!(
+            disk.with(|engine| engine.delete(facts.id))
+                .expect("deletes")
+        );
         let is_open = || {
             let mut files = fs::read_dir("/proc/self/fd").expect("list").flatten();
             let name = facts.id.to_string();
-            files.any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains(&name)))
+            files.any(|fd| {
+                fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains(&name))
+            })
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("builds");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .build()
+            .expect("builds");
         runtime.block_on(async {
             // The only thread for blocking work is busy, so the file stays open unless this thread closes it.
             let (release, busy) = std::sync::mpsc::channel::<()>();
@@ -518,7 +660,9 @@ mod tests {
             assert!(is_open());
             release.send(()).expect("it waits");
             working.await.expect("no panic").expect("released");
-            tokio::task::spawn_blocking(|| ()).await.expect("the one after it");
+            tokio::task::spawn_blocking(|| ())
+                .await
+                .expect("the one after it");
             assert!(!is_open());
         });
     }
@@ -526,9 +670,17 @@ mod tests {
     #[test]
     fn a_disk_that_was_taken_out_is_not_well_before_it_takes_writes() {
         let dir = tempfile::tempdir().expect("tmp");
-        let DataDirs { uuid, dirs, .. } = DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let DataDirs { uuid, dirs, .. } =
+            DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
         let (path, opened) = dirs.into_iter().next().expect("one");
-        let disk = Disk::open(path, opened, Limits { share: 1, ..Limits::default() });
+        let disk = Disk::open(
+            path,
+            opened,
+            Limits {
+                share: 1,
+                ..Limits::default()
+            },
+        );
         disk.take_out("read-only");
         assert_eq!(disk.probe(uuid, true), Ok(()));
         // A directory in the place of its file makes the test write fail.

@@ -76,10 +76,18 @@ impl Health {
 
     /// Records an error that occurred during other work.
     pub(super) fn error(&mut self, now: Instant) {
-        if self.windows.back().is_none_or(|start| now.saturating_duration_since(*start) >= WINDOW) {
+        if self
+            .windows
+            .back()
+            .is_none_or(|start| now.saturating_duration_since(*start) >= WINDOW)
+        {
             self.windows.push_back(now);
         }
-        while self.windows.front().is_some_and(|start| now.saturating_duration_since(*start) > WINDOW * WINDOWS) {
+        while self
+            .windows
+            .front()
+            .is_some_and(|start| now.saturating_duration_since(*start) > WINDOW * WINDOWS)
+        {
             self.windows.pop_front();
         }
     }
@@ -101,7 +109,9 @@ impl Health {
     }
 
     fn went_well(&mut self, now: Instant) -> Option<Verdict> {
-        (self.bad_since, self.bad_probes, self.gone_probes) = (None, 0, 0);
+        self.bad_since = None;
+        self.bad_probes = 0;
+        self.gone_probes = 0;
         let well_since = *self.well_since.get_or_insert(now);
         if self.works {
             if now.saturating_duration_since(self.since) >= FORGIVEN {
@@ -125,19 +135,24 @@ impl Health {
         if !self.works {
             return None;
         }
-        let lasted = now.saturating_duration_since(bad_since) >= TOLERANCE && self.bad_probes >= FAILED_PROBES;
+        let lasted = now.saturating_duration_since(bad_since) >= TOLERANCE
+            && self.bad_probes >= FAILED_PROBES;
         (self.gone_probes >= GONE_PROBES || lasted).then(|| self.out(now, reason))
     }
 
     fn out(&mut self, now: Instant, reason: String) -> Verdict {
-        (self.works, self.since, self.well_since) = (false, now, None);
+        self.works = false;
+        self.since = now;
+        self.well_since = None;
         self.windows.clear();
         Verdict::TakeOut(reason)
     }
 
     /// Notes that the disk could not be brought back.
     pub(super) fn stays_out(&mut self, now: Instant) {
-        (self.works, self.since, self.well_since) = (false, now, None);
+        self.works = false;
+        self.since = now;
+        self.well_since = None;
     }
 }
 
@@ -163,9 +178,15 @@ mod tests {
             health.error(start + SECOND * second);
             assert_eq!(health.probed(error(), start + SECOND * second), None);
         }
-        assert_eq!(health.probed(Ok(()), start + SECOND * 9), None, "it has passed");
+        assert_eq!(
+            health.probed(Ok(()), start + SECOND * 9),
+            None,
+            "it has passed"
+        );
         let again = start + SECOND * 20;
-        let verdicts: Vec<_> = (0..12).map(|second| health.probed(error(), again + SECOND * second)).collect();
+        let verdicts: Vec<_> = (0..12)
+            .map(|second| health.probed(error(), again + SECOND * second))
+            .collect();
         assert_eq!(verdicts.iter().position(Option::is_some), Some(10));
         assert_eq!(verdicts[10], Some(Verdict::TakeOut("EIO".into())));
         assert_eq!(verdicts[11], None, "once");
@@ -185,22 +206,36 @@ mod tests {
         let start = Instant::now();
         let mut health = Health::new(true, start);
         assert_eq!(health.probed(gone(), start), None);
-        assert_eq!(health.probed(gone(), start + SECOND), Some(Verdict::TakeOut("read-only".into())));
+        assert_eq!(
+            health.probed(gone(), start + SECOND),
+            Some(Verdict::TakeOut("read-only".into()))
+        );
         let mut health = Health::new(true, start);
         for second in 0..100 {
-            assert_eq!(health.probed(Err(Trouble::Full), start + SECOND * second), None);
-            assert_eq!(health.probed(Err(Trouble::Unknown), start + SECOND * second), None);
+            assert_eq!(
+                health.probed(Err(Trouble::Full), start + SECOND * second),
+                None
+            );
+            assert_eq!(
+                health.probed(Err(Trouble::Unknown), start + SECOND * second),
+                None
+            );
         }
     }
 
     #[test]
     fn it_comes_back_when_it_is_steady_and_later_each_time() {
         let start = Instant::now();
-        let (mut health, mut now, mut outs) = (Health::new(true, start), start, Vec::new());
+        let mut health = Health::new(true, start);
+        let mut now = start;
+        let mut outs = Vec::new();
         for _ in 0..3 {
             assert_eq!(health.probed(gone(), now), None);
             now += SECOND;
-            assert!(matches!(health.probed(gone(), now), Some(Verdict::TakeOut(_))));
+            assert!(matches!(
+                health.probed(gone(), now),
+                Some(Verdict::TakeOut(_))
+            ));
             let out = now;
             while health.probed(Ok(()), now) != Some(Verdict::BringBack) {
                 now += SECOND;

@@ -83,7 +83,10 @@ impl Buffers {
             state.free.push(Buffer::new()?);
             state.made += 1;
         }
-        Ok(Lent { buffers: self, buffer: state.free.pop() })
+        Ok(Lent {
+            buffers: self,
+            buffer: state.free.pop(),
+        })
     }
 }
 
@@ -114,7 +117,12 @@ impl Drop for Lent<'_> {
 /// # Errors
 /// The file cannot be created for another reason.
 pub(super) fn create(path: &Path) -> io::Result<Option<File>> {
-    match OpenOptions::new().write(true).create_new(true).custom_flags(libc::O_DIRECT).open(path) {
+    match OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(path)
+    {
         Ok(file) => Ok(Some(file)),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)) => {
             // Some file systems create the file and then refuse the flag.
@@ -141,7 +149,12 @@ impl Tail {
     ///
     /// # Errors
     /// The error of the disk, or there is no memory for a buffer.
-    pub(super) fn write(&mut self, file: &File, buffers: &Buffers, pieces: &[Bytes]) -> io::Result<()> {
+    pub(super) fn write(
+        &mut self,
+        file: &File,
+        buffers: &Buffers,
+        pieces: &[Bytes],
+    ) -> io::Result<()> {
         let mut buffer = buffers.take()?;
         self.write_with(file, buffer.bytes(), pieces)
     }
@@ -216,28 +229,29 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(48))]
-        #[test]
-        fn any_pieces_end_up_in_order(
-            pieces in proptest::collection::vec((any::<u8>(), 0usize..300_000), 0..24),
-            last in proptest::collection::vec(any::<u8>(), 0..9000),
-            batch in 1usize..5,
-        ) {
-            let dir = tempfile::tempdir().expect("tmp");
-            let path = dir.path().join("chunk");
-            let file = match create(&path).expect("made") {
-                Some(file) => file,
-                None => File::create(&path).expect("made"),
-            };
-            let pieces: Vec<Bytes> = pieces.into_iter().map(|(byte, length)| vec![byte; length].into()).collect();
-            let (buffers, mut tail) = (Buffers::default(), Tail::default());
-            for part in pieces.chunks(batch) {
-                tail.write(&file, &buffers, part).expect("written");
+            #![proptest_config(ProptestConfig::with_cases(48))]
+            #[test]
+            fn any_pieces_end_up_in_order(
+                pieces in proptest::collection::vec((any::<u8>(), 0usize..300_000), 0..24),
+                last in proptest::collection::vec(any::<u8>(), 0..9000),
+                batch in 1usize..5,
+            ) {
+                let dir = tempfile::tempdir().expect("tmp");
+                let path = dir.path().join("chunk");
+                let file = match create(&path).expect("made") {
+                    Some(file) => file,
+                    None => File::create(&path).expect("made"),
+                };
+                let pieces: Vec<Bytes> = pieces.into_iter().map(|(byte, length)| vec![byte; length].into()).collect();
+                let buffers = Buffers::default();
+    let mut tail = Tail::default();
+                for part in pieces.chunks(batch) {
+                    tail.write(&file, &buffers, part).expect("written");
+                }
+                tail.finish(&file, &last).expect("finished");
+                let mut all = pieces.concat();
+                all.extend(last);
+                prop_assert!(std::fs::read(&path).expect("read") == all);
             }
-            tail.finish(&file, &last).expect("finished");
-            let mut all = pieces.concat();
-            all.extend(last);
-            prop_assert!(std::fs::read(&path).expect("read") == all);
         }
-    }
 }

@@ -93,15 +93,23 @@ impl DiskEngine {
     ///
     /// # Errors
     /// A directory cannot be created or read.
-    pub fn open(dir: &Path, capacity: Option<u64>, reserve: Option<u64>, share: u64) -> Result<Self, EngineError> {
-        let (chunks, tmp, quarantine) = (dir.join("chunks"), dir.join("tmp"), dir.join("quarantine"));
+    pub fn open(
+        dir: &Path,
+        capacity: Option<u64>,
+        reserve: Option<u64>,
+        share: u64,
+    ) -> Result<Self, EngineError> {
+        let chunks = dir.join("chunks");
+        let tmp = dir.join("tmp");
+        let quarantine = dir.join("quarantine");
         for dir in [&chunks, &tmp, &quarantine] {
             durable::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
         }
         empty(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
         let failed = |e| EngineError::io("list", &quarantine, e);
         let quarantine = Quarantine::open(quarantine.clone()).map_err(failed)?;
-        let place = fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("look at", &chunks, e))?;
+        let place =
+            fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("look at", &chunks, e))?;
         let place = (place.dev(), place.ino());
         let shards = Shards::new(chunks);
         let count = listing::count(&shards)?;
@@ -112,9 +120,23 @@ impl DiskEngine {
         space.add(count.bytes, count.chunks);
         let stripes = std::array::from_fn(|_| Mutex::new(()));
         let open = Mutex::new(LruCache::new(OPEN_MAX));
-        let (direct, stuck) = (Buffers::default(), Mutex::default());
-        let shared = Arc::new(Shared { tmp, space, direct, shards, quarantine, stripes, open, stuck });
-        Ok(Self { shared, place, unreadable: OnceLock::new() })
+        let direct = Buffers::default();
+        let stuck = Mutex::default();
+        let shared = Arc::new(Shared {
+            tmp,
+            space,
+            direct,
+            shards,
+            quarantine,
+            stripes,
+            open,
+            stuck,
+        });
+        Ok(Self {
+            shared,
+            place,
+            unreadable: OnceLock::new(),
+        })
     }
 
     /// Whether the directory of chunks is still the one that was opened. Also looks for removed subdirectories, see
@@ -124,7 +146,11 @@ impl DiskEngine {
     /// The directory cannot be examined.
     pub fn is_in_place(&self) -> io::Result<bool> {
         match fs::symlink_metadata(self.shared.shards.root()) {
-            Ok(meta) => self.shared.shards.look().map(|()| (meta.dev(), meta.ino()) == self.place),
+            Ok(meta) => self
+                .shared
+                .shards
+                .look()
+                .map(|()| (meta.dev(), meta.ino()) == self.place),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         }
@@ -162,7 +188,9 @@ impl DiskEngine {
             && error.is_of_one_file()
             && path != self.shared.shards.root()
         {
-            self.unreadable.get_or_init(|| format!("several of its directories of chunks cannot be read: {error}"));
+            self.unreadable.get_or_init(|| {
+                format!("several of its directories of chunks cannot be read: {error}")
+            });
         }
         listed
     }
@@ -178,7 +206,10 @@ impl DiskEngine {
     /// # Errors
     /// The disk failed.
     pub fn quarantined(&self) -> Result<Vec<SetAside>, EngineError> {
-        self.shared.quarantine.list().map_err(|e| EngineError::io("list the quarantine of", &self.shared.tmp, e))
+        self.shared
+            .quarantine
+            .list()
+            .map_err(|e| EngineError::io("list the quarantine of", &self.shared.tmp, e))
     }
 
     /// Deletes a copy from quarantine.
@@ -213,7 +244,8 @@ impl DiskEngine {
     /// The disk failed.
     pub fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
         let path = self.shared.shards.file(id);
-        path.try_exists().map_err(|e| EngineError::io("look for", path, e))
+        path.try_exists()
+            .map_err(|e| EngineError::io("look for", path, e))
     }
 
     /// When the chunk was stored, in nanoseconds since the Unix epoch by the clock of this machine; `None` if it is not
@@ -225,7 +257,12 @@ impl DiskEngine {
         let path = self.shared.shards.file(id);
         match fs::metadata(&path) {
             // The file is not modified after it was stored.
-            Ok(found) => Ok(Some(found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec()))),
+            Ok(found) => Ok(Some(
+                found
+                    .mtime()
+                    .saturating_mul(1_000_000_000)
+                    .saturating_add(found.mtime_nsec()),
+            )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(EngineError::io("look for", path, error)),
         }
@@ -250,7 +287,9 @@ impl DiskEngine {
                 Ok(facts) => return Ok(Judged::Whole(facts)),
                 Err(EngineError::Missing(_)) => return Ok(Judged::Missing),
                 Err(EngineError::Corrupt { reason, .. }) => reason,
-                Err(EngineError::Io { source, .. }) if give_up && listing::is_of_one_file(&source) => {
+                Err(EngineError::Io { source, .. })
+                    if give_up && listing::is_of_one_file(&source) =>
+                {
                     format!("it cannot be read: {source}")
                 }
                 Err(error) => return Err(error),
@@ -260,12 +299,18 @@ impl DiskEngine {
                 Ok(false) => {}
                 Err(error) => {
                     self.shared.stuck.lock().insert(id);
-                    return Ok(Judged::Stays { reason: format!("{reason}, and it cannot be set aside: {error}") });
+                    return Ok(Judged::Stays {
+                        reason: format!("{reason}, and it cannot be set aside: {error}"),
+                    });
                 }
             }
         }
         let error = io::Error::other("it is exchanged again and again");
-        Err(EngineError::Io { action: "judge", path, source: error })
+        Err(EngineError::Io {
+            action: "judge",
+            path,
+            source: error,
+        })
     }
 
     fn open_chunk(&self, id: ChunkId) -> Result<Arc<DiskChunk>, EngineError> {
@@ -321,9 +366,13 @@ impl Shared {
     /// Moves a bad copy to quarantine before a good one replaces it. If that fails, the bad copy will be overwritten,
     /// and its size is returned.
     fn displace(&self, id: ChunkId, path: &Path) -> Result<Option<u64>, EngineError> {
-        let Err(error) = self.set_aside(id, path) else { return Ok(None) };
+        let Err(error) = self.set_aside(id, path) else {
+            return Ok(None);
+        };
         tracing::warn!(chunk = %id, %error, "a bad copy cannot be set aside and is overwritten by a good one");
-        let size = fs::symlink_metadata(path).map_err(|e| EngineError::io("look at", path, e))?.len();
+        let size = fs::symlink_metadata(path)
+            .map_err(|e| EngineError::io("look at", path, e))?
+            .len();
         Ok(Some(size))
     }
 
@@ -352,7 +401,10 @@ impl Shared {
     fn reinstate(&self, copy: &SetAside) -> Result<bool, EngineError> {
         let path = self.shards.file(copy.id);
         let _stripe = self.stripe(copy.id);
-        if path.try_exists().map_err(|e| EngineError::io("look for", &path, e))? {
+        if path
+            .try_exists()
+            .map_err(|e| EngineError::io("look for", &path, e))?
+        {
             return Ok(false);
         }
         // A person may have written it a moment ago.
@@ -385,7 +437,13 @@ impl Shared {
 fn empty(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let remove = |kind: fs::FileType| if kind.is_file() { fs::remove_file(entry.path()) } else { Ok(()) };
+        let remove = |kind: fs::FileType| {
+            if kind.is_file() {
+                fs::remove_file(entry.path())
+            } else {
+                Ok(())
+            }
+        };
         if let Err(error) = entry.file_type().and_then(remove) {
             tracing::warn!(path = %entry.path().display(), %error, "a leftover file cannot be removed");
         }
@@ -416,7 +474,10 @@ pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkFacts), 
         Err(e) => return Err(failed(e)),
     };
     let facts = read_footer(&file, id).map_err(|error| match error {
-        ReadFooterError::Bad(reason) => EngineError::Corrupt { id, reason: reason.to_string() },
+        ReadFooterError::Bad(reason) => EngineError::Corrupt {
+            id,
+            reason: reason.to_string(),
+        },
         ReadFooterError::Io(error) => EngineError::io("read the footer of", path, error),
     })?;
     Ok((file, facts))
@@ -428,19 +489,31 @@ fn read_whole(path: &Path, id: ChunkId) -> Result<ChunkFacts, EngineError> {
     let (file, facts) = open_file(path, id)?;
     let chunk = DiskChunk { file, facts };
     let facts = &chunk.facts;
-    let mut buffer = vec![0; VERIFY_BYTES.min(facts.length as usize).next_multiple_of(BLOCK_BYTES)];
-    let (mut sha256, mut offset) = (Sha256::default(), 0);
+    let mut buffer = vec![
+        0;
+        VERIFY_BYTES
+            .min(facts.length as usize)
+            .next_multiple_of(BLOCK_BYTES)
+    ];
+    let mut sha256 = Sha256::default();
+    let mut offset = 0;
     while offset < facts.length {
         let part = &mut buffer[..VERIFY_BYTES.min((facts.length - offset) as usize)];
         chunk.read_at(part, offset)?;
         facts
             .check_blocks(offset, part)
-            .map_err(|mismatch| EngineError::Corrupt { id, reason: mismatch.to_string() })?;
+            .map_err(|mismatch| EngineError::Corrupt {
+                id,
+                reason: mismatch.to_string(),
+            })?;
         sha256.update(&*part);
         offset += u32::try_from(part.len()).expect("at most 1 MiB");
     }
     if sha256.finish() != facts.sha256 {
-        return Err(EngineError::Corrupt { id, reason: "SHA-256 does not match".into() });
+        return Err(EngineError::Corrupt {
+            id,
+            reason: "SHA-256 does not match".into(),
+        });
     }
     // Bytes that were read only to be checked must not displace what readers need.
     drop_pages(&chunk.file);
@@ -468,7 +541,11 @@ fn read_footer(file: &File, id: ChunkId) -> Result<ChunkFacts, ReadFooterError> 
         tail = vec![0; footer_bytes];
         file.read_exact_at(&mut tail, size - footer_bytes as u64)?;
     }
-    Ok(footer::decode(&tail[tail.len() - footer_bytes..], id, size)?)
+    Ok(footer::decode(
+        &tail[tail.len() - footer_bytes..],
+        id,
+        size,
+    )?)
 }
 
 impl StoredChunk for DiskChunk {
@@ -478,10 +555,19 @@ impl StoredChunk for DiskChunk {
 
     fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
         let id = self.facts.id;
-        self.file.read_exact_at(buffer, offset.into()).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => EngineError::Corrupt { id, reason: "the file is truncated".into() },
-            _ => EngineError::Io { action: "read chunk", path: id.to_string().into(), source: error },
-        })
+        self.file
+            .read_exact_at(buffer, offset.into())
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => EngineError::Corrupt {
+                    id,
+                    reason: "the file is truncated".into(),
+                },
+                _ => EngineError::Io {
+                    action: "read chunk",
+                    path: id.to_string().into(),
+                    source: error,
+                },
+            })
     }
 }
 
@@ -503,7 +589,9 @@ impl ChunkEngine for DiskEngine {
         let path = self.shared.shards.file(id);
         match self.shared.remove(id, &path) {
             Ok(()) => Ok(true),
-            Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                Ok(false)
+            }
             Err(error) => Err(error),
         }
     }
@@ -513,6 +601,9 @@ impl ChunkEngine for DiskEngine {
     }
 
     fn usage(&self) -> Result<Usage, EngineError> {
-        self.shared.space.usage().map_err(|e| EngineError::io("ask for free space of", &self.shared.tmp, e))
+        self.shared
+            .space
+            .usage()
+            .map_err(|e| EngineError::io("ask for free space of", &self.shared.tmp, e))
     }
 }

@@ -92,11 +92,16 @@ pub fn size_from_trailer(trailer: &[u8], file_size: u64) -> Result<usize, Footer
     if trailer[..8] != MAGIC {
         return Err(FooterError::NoMagic);
     }
-    let (version, block_bytes, length) = (number(trailer, 8), number(trailer, 12), number(trailer, 16));
+    let version = number(trailer, 8);
+    let block_bytes = number(trailer, 12);
+    let length = number(trailer, 16);
     if version != VERSION {
         return Err(FooterError::Version(version));
     }
-    if block_bytes as usize != BLOCK_BYTES || length == 0 || length > CHUNK_SIZE_MAX || file_bytes(length) != file_size
+    if block_bytes as usize != BLOCK_BYTES
+        || length == 0
+        || length > CHUNK_SIZE_MAX
+        || file_bytes(length) != file_size
     {
         return Err(FooterError::Size(file_size));
     }
@@ -108,7 +113,10 @@ pub fn size_from_trailer(trailer: &[u8], file_size: u64) -> Result<usize, Footer
 /// # Errors
 /// The checksum does not match, or the footer belongs to another chunk than `id`.
 pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkFacts, FooterError> {
-    let table_bytes = footer.len().checked_sub(TRAILER_BYTES).ok_or(FooterError::Truncated(file_size))?;
+    let table_bytes = footer
+        .len()
+        .checked_sub(TRAILER_BYTES)
+        .ok_or(FooterError::Truncated(file_size))?;
     let (table, trailer) = footer.split_at(table_bytes);
     if size_from_trailer(trailer, file_size)? != footer.len() {
         return Err(FooterError::Size(file_size));
@@ -168,7 +176,13 @@ mod tests {
     fn another_chunk_and_another_size_are_refused() {
         let facts = facts(100);
         let footer = encode(&facts);
-        assert_eq!(decode(&footer, ChunkId([9; 32]), file_bytes(100)), Err(FooterError::OtherChunk(facts.id)));
-        assert!(matches!(decode(&footer, facts.id, 7), Err(FooterError::Size(7))));
+        assert_eq!(
+            decode(&footer, ChunkId([9; 32]), file_bytes(100)),
+            Err(FooterError::OtherChunk(facts.id))
+        );
+        assert!(matches!(
+            decode(&footer, facts.id, 7),
+            Err(FooterError::Size(7))
+        ));
     }
 }

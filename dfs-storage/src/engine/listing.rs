@@ -23,7 +23,11 @@ const OPEN_EACH_MIN: usize = 16;
 
 /// How often a directory is read before it counts as unreadable, and the pause between two attempts.
 const LISTED_MAX: u32 = 15;
-const LISTED_PAUSE: Duration = if cfg!(test) { Duration::from_millis(1) } else { Duration::from_secs(1) };
+const LISTED_PAUSE: Duration = if cfg!(test) {
+    Duration::from_millis(1)
+} else {
+    Duration::from_secs(1)
+};
 /// No more attempts after this time: a bad sector may take seconds each time, and a call that takes minutes would count as
 /// one that hangs.
 const LISTED_FOR: Duration = Duration::from_secs(15);
@@ -56,7 +60,8 @@ pub(super) fn count(shards: &Shards) -> Result<Count, EngineError> {
     let root = shards.root();
     shard::sync_file_system(root).map_err(|e| EngineError::io("sync", root, e))?;
     let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
-    let (next, lister) = (AtomicUsize::new(0), Lister::default());
+    let next = AtomicUsize::new(0);
+    let lister = Lister::default();
     let worker = || {
         let mut count = Count::default();
         while let Some(top) = tops.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -66,26 +71,37 @@ pub(super) fn count(shards: &Shards) -> Result<Count, EngineError> {
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..SCAN_THREADS).map(|_| scope.spawn(worker)).collect();
-        threads.into_iter().try_fold(Count::default(), |sum, thread| {
-            let part: Result<Count, EngineError> = thread.join().expect("counting does not panic");
-            let part = part?;
-            Ok(Count {
-                bytes: sum.bytes + part.bytes,
-                chunks: sum.chunks + part.chunks,
-                foreign: sum.foreign + part.foreign,
+        threads
+            .into_iter()
+            .try_fold(Count::default(), |sum, thread| {
+                let part: Result<Count, EngineError> =
+                    thread.join().expect("counting does not panic");
+                let part = part?;
+                Ok(Count {
+                    bytes: sum.bytes + part.bytes,
+                    chunks: sum.chunks + part.chunks,
+                    foreign: sum.foreign + part.foreign,
+                })
             })
-        })
     })
 }
 
-fn count_top(shards: &Shards, top: u8, lister: &Lister, count: &mut Count) -> Result<(), EngineError> {
+fn count_top(
+    shards: &Shards,
+    top: u8,
+    lister: &Lister,
+    count: &mut Count,
+) -> Result<(), EngineError> {
     let dir = shards.root().join(format!("{top:02x}"));
     for leaf in lister.list(&dir, shard::subdirs)? {
         let dir = shard::leaf_dir(shards.root(), top, leaf);
         let failed = |e| EngineError::io("list", &dir, e);
-        for entry in
-            lister.list(&dir, |dir| shard::read_dir(dir)?.into_iter().flatten().collect::<io::Result<Vec<_>>>())?
-        {
+        for entry in lister.list(&dir, |dir| {
+            shard::read_dir(dir)?
+                .into_iter()
+                .flatten()
+                .collect::<io::Result<Vec<_>>>()
+        })? {
             if shard::chunk_of(&entry.file_name(), top, leaf).is_some() {
                 // A single file that cannot be examined must not make all others unusable. The inventory reports it as
                 // bad.
@@ -109,8 +125,10 @@ fn count_top(shards: &Shards, top: u8, lister: &Lister, count: &mut Count) -> Re
 
 /// Reads one page of the inventory.
 pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
-    let (mut page, forbidden) = (Page::default(), AtomicUsize::new(0));
-    let (mut after, place) = (after, PoolPlace::current());
+    let mut page = Page::default();
+    let forbidden = AtomicUsize::new(0);
+    let mut after = after;
+    let place = PoolPlace::current();
     let open = |id: &ChunkId| {
         let opened = open(root, *id, &forbidden);
         if let Some(place) = &place {
@@ -127,8 +145,14 @@ pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<
         let each = ids.len().div_ceil(OPEN_THREADS).max(OPEN_EACH_MIN);
         let opened: Vec<Result<Vec<Opened>, EngineError>> = std::thread::scope(|scope| {
             let open_all = |ids: &[ChunkId]| ids.iter().map(open).collect();
-            let threads: Vec<_> = ids.chunks(each).map(|ids| scope.spawn(move || open_all(ids))).collect();
-            threads.into_iter().map(|thread| thread.join().expect("looking at files does not panic")).collect()
+            let threads: Vec<_> = ids
+                .chunks(each)
+                .map(|ids| scope.spawn(move || open_all(ids)))
+                .collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("looking at files does not panic"))
+                .collect()
         });
         for opened in opened {
             opened?.into_iter().for_each(|opened| match opened {
@@ -142,8 +166,13 @@ pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<
 }
 
 /// The ids of the chunks above `after`, at most `limit`, in order.
-pub(super) fn ids(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<Vec<ChunkId>, EngineError> {
-    let (mut found, lister) = (Vec::new(), Lister::default());
+pub(super) fn ids(
+    root: &Path,
+    after: Option<ChunkId>,
+    limit: usize,
+) -> Result<Vec<ChunkId>, EngineError> {
+    let mut found = Vec::new();
+    let lister = Lister::default();
     let from = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
         let dir = root.join(format!("{top:02x}"));
@@ -175,13 +204,22 @@ impl Lister {
     /// Lists `dir`. A directory that stays unreadable counts as empty. Its copies count as lost until an inventory can
     /// read it, but the thousands of others are not lost with them. If several directories are unreadable, the disk is
     /// at fault and the call fails.
-    fn list<T>(&self, dir: &Path, list: impl Fn(&Path) -> io::Result<Vec<T>>) -> Result<Vec<T>, EngineError> {
-        let (started, mut tries) = (Instant::now(), 1);
+    fn list<T>(
+        &self,
+        dir: &Path,
+        list: impl Fn(&Path) -> io::Result<Vec<T>>,
+    ) -> Result<Vec<T>, EngineError> {
+        let started = Instant::now();
+        let mut tries = 1;
         let error = loop {
             match list(dir) {
                 Ok(found) => return Ok(found),
-                Err(error) if !is_of_one_file(&error) => return Err(EngineError::io("list", dir, error)),
-                Err(error) if tries >= LISTED_MAX || started.elapsed() >= LISTED_FOR => break error,
+                Err(error) if !is_of_one_file(&error) => {
+                    return Err(EngineError::io("list", dir, error));
+                }
+                Err(error) if tries >= LISTED_MAX || started.elapsed() >= LISTED_FOR => {
+                    break error;
+                }
                 Err(_) => tries += 1,
             }
             // Retrying takes long, but it ends, so it counts as progress.
@@ -200,7 +238,10 @@ impl Lister {
 fn ids_after(dir: &Path, top: u8, leaf: u8, after: Option<ChunkId>) -> io::Result<Vec<ChunkId>> {
     let mut ids = Vec::new();
     for entry in shard::read_dir(dir)?.into_iter().flatten() {
-        ids.extend(shard::chunk_of(&entry?.file_name(), top, leaf).filter(|id| after.is_none_or(|after| *id > after)));
+        ids.extend(
+            shard::chunk_of(&entry?.file_name(), top, leaf)
+                .filter(|id| after.is_none_or(|after| *id > after)),
+        );
     }
     ids.sort_unstable();
     Ok(ids)
@@ -225,7 +266,11 @@ fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<Opened, Eng
         done => done,
     });
     match opened {
-        Ok((_, facts)) => Ok(Opened::Good(Held { id, file_id: facts.file_id, length: facts.length })),
+        Ok((_, facts)) => Ok(Opened::Good(Held {
+            id,
+            file_id: facts.file_id,
+            length: facts.length,
+        })),
         Err(EngineError::Missing(_)) => Ok(Opened::Gone),
         Err(EngineError::Corrupt { .. }) => Ok(Opened::Bad(id)),
         // One unreadable sector must not hide all other chunks. Any other error (no descriptors, no memory) may pass.
@@ -247,7 +292,10 @@ fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<Opened, Eng
 pub(super) fn is_of_one_file(error: &io::Error) -> bool {
     // The last three are what ext4 and XFS return for metadata with a wrong checksum, for inconsistent metadata, and
     // for a bad sector below it. Missing permissions are not included: the error passes when someone restores them.
-    matches!(error.raw_os_error(), Some(libc::EIO | libc::EISDIR | libc::EBADMSG | libc::EUCLEAN | libc::ENODATA))
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EIO | libc::EISDIR | libc::EBADMSG | libc::EUCLEAN | libc::ENODATA)
+    )
 }
 
 #[cfg(test)]
@@ -256,19 +304,33 @@ mod tests {
 
     #[test]
     fn one_directory_that_cannot_be_read_does_not_hide_the_others_but_many_are_the_disk() {
-        let (dir, lister) = (Path::new("/chunks/00"), Lister::default());
-        let fails = |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
+        let dir = Path::new("/chunks/00");
+        let lister = Lister::default();
+        let fails =
+            |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
         let passes = std::cell::Cell::new(0);
         let passing = |_: &Path| {
             passes.set(passes.get() + 1);
-            if passes.get() < 3 { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(vec![7_u8]) }
+            if passes.get() < 3 {
+                Err(io::Error::from_raw_os_error(libc::EIO))
+            } else {
+                Ok(vec![7_u8])
+            }
         };
         assert_eq!(lister.list(dir, passing).expect("passes"), [7]);
         for errno in [libc::EMFILE, libc::EACCES] {
-            assert!(lister.list(dir, fails(errno)).is_err(), "that is not the directory's");
+            assert!(
+                lister.list(dir, fails(errno)).is_err(),
+                "that is not the directory's"
+            );
         }
         for _ in 0..UNREADABLE_MAX {
-            assert!(lister.list(dir, fails(libc::EIO)).expect("left out").is_empty());
+            assert!(
+                lister
+                    .list(dir, fails(libc::EIO))
+                    .expect("left out")
+                    .is_empty()
+            );
         }
         assert!(lister.list(dir, fails(libc::EIO)).is_err());
     }

@@ -51,16 +51,27 @@ pub(super) struct Quarantine {
 impl Quarantine {
     /// The quarantine in `dir`, which exists.
     pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
-        let quarantine = Self { dir, copies: AtomicU64::new(0), bytes: AtomicU64::new(0) };
+        let quarantine = Self {
+            dir,
+            copies: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+        };
         let kept = quarantine.list()?;
-        quarantine.copies.store(kept.len() as u64, Ordering::Relaxed);
-        quarantine.bytes.store(kept.iter().map(|copy| copy.bytes).sum(), Ordering::Relaxed);
+        quarantine
+            .copies
+            .store(kept.len() as u64, Ordering::Relaxed);
+        quarantine
+            .bytes
+            .store(kept.iter().map(|copy| copy.bytes).sum(), Ordering::Relaxed);
         Ok(quarantine)
     }
 
     /// Number of copies in it, and their bytes.
     pub(super) fn size(&self) -> (u64, u64) {
-        (self.copies.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        (
+            self.copies.load(Ordering::Relaxed),
+            self.bytes.load(Ordering::Relaxed),
+        )
     }
 
     /// Moves the file of a copy here.
@@ -68,8 +79,17 @@ impl Quarantine {
         self.take_and(durable::sync_parent, file, id, bytes)
     }
 
-    fn take_and(&self, sync: impl Fn(&Path) -> io::Result<()>, file: &Path, id: ChunkId, bytes: u64) -> io::Result<()> {
-        let ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_millis();
+    fn take_and(
+        &self,
+        sync: impl Fn(&Path) -> io::Result<()>,
+        file: &Path,
+        id: ChunkId,
+        bytes: u64,
+    ) -> io::Result<()> {
+        let ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO)
+            .as_millis();
         let name = format!("{id}-{ms:013}-{:08x}.bad", rand::random::<u32>());
         let kept = self.dir.join(name);
         fs::rename(file, &kept).or_else(|error| {
@@ -96,10 +116,17 @@ impl Quarantine {
         let mut kept = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            let Some((id, at)) = parse(&entry.file_name()) else { continue };
+            let Some((id, at)) = parse(&entry.file_name()) else {
+                continue;
+            };
             // Bad copies may lie on bad sectors. One that cannot even be examined must not make the disk unusable.
             let bytes = entry.metadata().map_or(0, |meta| meta.len());
-            kept.push(SetAside { id, at, bytes, path: entry.path() });
+            kept.push(SetAside {
+                id,
+                at,
+                bytes,
+                path: entry.path(),
+            });
         }
         kept.sort_by_key(|copy| (copy.at, copy.id));
         Ok(kept)
@@ -119,7 +146,9 @@ impl Quarantine {
     /// Stops counting a copy that has left.
     pub(super) fn forget(&self, copy: &SetAside) {
         let sub = |value: &AtomicU64, by: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| Some(now.saturating_sub(by)));
+            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
+                Some(now.saturating_sub(by))
+            });
         };
         sub(&self.copies, 1);
         sub(&self.bytes, copy.bytes);
@@ -153,13 +182,25 @@ mod tests {
         }
         assert_eq!(quarantine.size(), (3, 30));
         let kept = Quarantine::open(dir).expect("opens").list().expect("lists");
-        assert!(kept.len() == 3 && kept.iter().all(|copy| copy.id == ChunkId([1; 32]) && copy.bytes == 10));
+        assert!(
+            kept.len() == 3
+                && kept
+                    .iter()
+                    .all(|copy| copy.id == ChunkId([1; 32]) && copy.bytes == 10)
+        );
         fs::write(&file, b"").expect("write");
         let no_descriptors = |_: &Path| Err(io::Error::from_raw_os_error(libc::EMFILE));
-        quarantine.take_and(no_descriptors, &file, ChunkId([2; 32]), 0).expect("it was moved");
-        quarantine.remove(&quarantine.list().expect("lists")[3]).expect("removed");
+        quarantine
+            .take_and(no_descriptors, &file, ChunkId([2; 32]), 0)
+            .expect("it was moved");
+        quarantine
+            .remove(&quarantine.list().expect("lists")[3])
+            .expect("removed");
         quarantine.remove(&kept[0]).expect("removed");
         quarantine.remove(&kept[0]).expect("is gone");
-        assert_eq!((quarantine.size(), quarantine.list().expect("lists").len()), ((2, 20), 2));
+        assert_eq!(
+            (quarantine.size(), quarantine.list().expect("lists").len()),
+            ((2, 20), 2)
+        );
     }
 }

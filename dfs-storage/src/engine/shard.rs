@@ -38,7 +38,12 @@ impl Shards {
     /// The tree under `root`, which exists.
     pub(super) fn new(root: PathBuf) -> Self {
         let flags = |count| (0..count).map(|_| AtomicBool::new(false)).collect();
-        Self { root, durable: flags(1 << 12), durable_tops: flags(1 << 8), is_reduced: AtomicBool::new(false) }
+        Self {
+            root,
+            durable: flags(1 << 12),
+            durable_tops: flags(1 << 8),
+            is_reduced: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn root(&self) -> &Path {
@@ -50,7 +55,10 @@ impl Shards {
         let was_there = |top: &usize| self.durable_tops[*top].load(Ordering::Acquire);
         let known: Vec<usize> = (0..self.durable_tops.len()).filter(was_there).collect();
         let found = subdirs(&self.root)?;
-        for top in known.into_iter().filter(|top| found.iter().all(|found| usize::from(*found) != *top)) {
+        for top in known
+            .into_iter()
+            .filter(|top| found.iter().all(|found| usize::from(*found) != *top))
+        {
             self.forget(top, 0..16);
         }
         Ok(())
@@ -102,7 +110,8 @@ impl Shards {
 
     /// Moves a file to its place, and creates the directories for it. A crash may undo this before [`Self::sync`].
     pub(super) fn place(&self, from: &Path, id: ChunkId) -> io::Result<()> {
-        let (leaf, file) = (self.leaf(id), self.file(id));
+        let leaf = self.leaf(id);
+        let file = self.file(id);
         let known = &self.durable[index(id.0[0], leaf_of(id))];
         if !known.load(Ordering::Acquire) {
             make_leaf(&leaf)?;
@@ -180,14 +189,25 @@ pub(super) fn subdirs(dir: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn read_dir(dir: &Path) -> io::Result<Option<fs::ReadDir>> {
     match fs::read_dir(dir) {
         Ok(entries) => Ok(Some(entries)),
-        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+        Err(e)
+            if matches!(
+                e.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
+            Ok(None)
+        }
         Err(e) => Err(e),
     }
 }
 
 fn hex_byte(text: &str) -> Option<u8> {
     let lower = text.len() == 2 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if lower { u8::from_str_radix(text, 16).ok() } else { None }
+    if lower {
+        u8::from_str_radix(text, 16).ok()
+    } else {
+        None
+    }
 }
 
 /// The chunk whose file in the directory of `top` and `leaf` has this name; `None` for foreign files.
@@ -222,13 +242,22 @@ mod tests {
         assert_eq!(chunk_of(&name, id.0[0], leaf_of(id)), Some(id));
         assert_eq!(chunk_of(&name, id.0[0].wrapping_add(1), leaf_of(id)), None);
         assert_eq!(chunk_of("x.chunk".as_ref(), 0, 0), None);
-        assert_eq!((hex_byte("0a"), hex_byte("0A"), hex_byte("+1"), hex_byte("100")), (Some(10), None, None, None));
+        assert_eq!(
+            (
+                hex_byte("0a"),
+                hex_byte("0A"),
+                hex_byte("+1"),
+                hex_byte("100")
+            ),
+            (Some(10), None, None, None)
+        );
     }
 
     #[test]
     fn removed_directories_are_made_again_but_not_that_of_a_disk_that_has_gone() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (root, tmp) = (dir.path().join("chunks"), dir.path().join("tmp"));
+        let root = dir.path().join("chunks");
+        let tmp = dir.path().join("tmp");
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
         let shards = Shards::new(root.clone());
         fs::create_dir(&root).expect("mkdir");
@@ -240,7 +269,10 @@ mod tests {
         fs::remove_dir_all(shards.leaf(id).parent().expect("two levels")).expect("removed");
         publish().expect("published again");
         fs::remove_dir_all(&root).expect("removed");
-        assert_eq!(publish().expect_err("nowhere to").kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            publish().expect_err("nowhere to").kind(),
+            io::ErrorKind::NotFound
+        );
         assert!(!root.exists());
     }
 }

@@ -46,7 +46,12 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn new(dir: PathBuf, capacity: Option<u64>, reserve: Option<u64>, share: u64) -> Self {
+    pub(super) fn new(
+        dir: PathBuf,
+        capacity: Option<u64>,
+        reserve: Option<u64>,
+        share: u64,
+    ) -> Self {
         let share = share.max(1);
         Self {
             dir,
@@ -67,7 +72,9 @@ impl Space {
     pub(super) fn remove(&self, bytes: u64, chunks: u64) {
         // If someone has added files by hand, they may not have been counted. The counters must not wrap below zero.
         let sub = |value: &AtomicU64, by: u64| {
-            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| Some(now.saturating_sub(by)));
+            let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
+                Some(now.saturating_sub(by))
+            });
         };
         sub(&self.used, bytes);
         sub(&self.chunks, chunks);
@@ -75,18 +82,27 @@ impl Space {
 
     /// Number of chunks, and their bytes.
     pub(super) fn counts(&self) -> (u64, u64) {
-        (self.chunks.load(Ordering::Relaxed), self.used.load(Ordering::Relaxed))
+        (
+            self.chunks.load(Ordering::Relaxed),
+            self.used.load(Ordering::Relaxed),
+        )
     }
 
     pub(super) fn usage(&self) -> io::Result<Usage> {
         let disk = file_system(&self.dir)?;
         let total = disk.f_blocks * disk.f_frsize;
         let (chunks, used) = self.counts();
-        let files = Files { total: disk.f_files, free: disk.f_favail };
-        let available = (disk.f_bavail * disk.f_frsize).min(files.room(total, used.checked_div(chunks)));
+        let files = Files {
+            total: disk.f_files,
+            free: disk.f_favail,
+        };
+        let available =
+            (disk.f_bavail * disk.f_frsize).min(files.room(total, used.checked_div(chunks)));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
-        let free = (available / self.share).min(capacity.saturating_sub(used)).saturating_sub(reserve);
+        let free = (available / self.share)
+            .min(capacity.saturating_sub(used))
+            .saturating_sub(reserve);
         Ok(Usage {
             capacity_bytes: used + free,
             used_bytes: used,
@@ -97,7 +113,9 @@ impl Space {
 
     /// Reserves `bytes` for a write.
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation, EngineError> {
-        let usage = self.usage().map_err(|e| EngineError::io("ask for free space of", &self.dir, e))?;
+        let usage = self
+            .usage()
+            .map_err(|e| EngineError::io("ask for free space of", &self.dir, e))?;
         if usage.available_bytes < bytes {
             return Err(EngineError::NoSpace {
                 path: self.dir.clone(),
@@ -106,7 +124,10 @@ impl Space {
             });
         }
         self.reserved.fetch_add(bytes, Ordering::Relaxed);
-        Ok(Reservation { space: self.clone(), bytes })
+        Ok(Reservation {
+            space: self.clone(),
+            bytes,
+        })
     }
 }
 
@@ -140,7 +161,8 @@ impl Files {
         if self.total == 0 {
             return u64::MAX;
         }
-        let (disk, files) = (disk as f64, self.total as f64);
+        let disk = disk as f64;
+        let files = self.total as f64;
         let free = (self.free as f64 / files).min(1.0);
         let all = average.map_or(disk, |average| files * average as f64);
         (free * (free * disk + (1.0 - free) * all)) as u64
@@ -166,21 +188,35 @@ mod tests {
 
     #[test]
     fn a_disk_is_full_when_it_can_hold_no_more_files() {
-        let (disk, total) = (1_u64 << 40, 1_u64 << 26);
-        let room = |used: u64, average| Files { total, free: total - used }.room(disk, average);
+        let disk = 1_u64 << 40;
+        let total = 1_u64 << 26;
+        let room = |used: u64, average| {
+            Files {
+                total,
+                free: total - used,
+            }
+            .room(disk, average)
+        };
         let percent = |used: u64, average| room(used, Some(average)) * 100 / disk;
         assert_eq!(room(0, None), disk, "an empty disk has all its room");
         assert_eq!(percent(1000, 1), 99, "as has one with a few small chunks");
         for average in [17 << 10, 1 << 20, 4 << 20] {
             for used in [1, total / 100, total / 4].map(|used| used.min(disk / average)) {
-                assert!(room(used, Some(average)) >= disk - used * average, "{used} chunks of {average} bytes");
+                assert!(
+                    room(used, Some(average)) >= disk - used * average,
+                    "{used} chunks of {average} bytes"
+                );
             }
         }
         // The disk has 16 KiB for each file. When half of them have 4 KiB, the others are likely to need an eighth of it.
         let shares = [1, 2, 3, 4].map(|quarters| percent(total / 4 * quarters, 4 << 10));
         assert_eq!(shares, [60, 31, 10, 0]);
         assert_eq!(room(total, Some(1 << 20)), 0);
-        assert_eq!(Files { total: 0, free: 0 }.room(disk, None), u64::MAX, "it has no such limit");
+        assert_eq!(
+            Files { total: 0, free: 0 }.room(disk, None),
+            u64::MAX,
+            "it has no such limit"
+        );
     }
 
     #[test]
@@ -188,11 +224,17 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let space = Arc::new(Space::new(dir.path().into(), Some(1000), Some(100), 1));
         let first = space.reserve(600).expect("fits");
-        assert!(matches!(space.reserve(400), Err(EngineError::NoSpace { available: 300, .. })));
+        assert!(matches!(
+            space.reserve(400),
+            Err(EngineError::NoSpace { available: 300, .. })
+        ));
         drop(first);
         space.add(500, 1);
         let usage = space.usage().expect("usage");
-        assert_eq!((usage.available_bytes, usage.capacity_bytes, usage.chunks), (400, 900, 1));
+        assert_eq!(
+            (usage.available_bytes, usage.capacity_bytes, usage.chunks),
+            (400, 900, 1)
+        );
         space.remove(900, 3);
         assert_eq!(space.usage().expect("usage").used_bytes, 0);
     }

@@ -60,12 +60,27 @@ pub(super) struct DiskWriter {
 impl DiskWriter {
     pub(super) fn create(shared: Arc<Shared>, facts: ChunkFacts) -> Result<Self, EngineError> {
         let reservation = shared.space.reserve(footer::file_bytes(facts.length))?;
-        let path = shared.tmp.join(format!("{}-{:08x}", facts.id, rand::random::<u32>()));
+        let path = shared
+            .tmp
+            .join(format!("{}-{:08x}", facts.id, rand::random::<u32>()));
         let large = facts.length >= DIRECT_BYTES_MIN;
-        let (file, direct) = create_file(&path, large).map_err(|e| EngineError::io("create", &path, e))?;
+        let (file, direct) =
+            create_file(&path, large).map_err(|e| EngineError::io("create", &path, e))?;
         let verifier = Some(BlockVerifier::new(facts.block_crcs.clone()));
-        let tmp = TmpFile { path, published: false };
-        Ok(Self { shared, facts, file, direct, tmp, verifier, written: 0, _reservation: reservation })
+        let tmp = TmpFile {
+            path,
+            published: false,
+        };
+        Ok(Self {
+            shared,
+            facts,
+            file,
+            direct,
+            tmp,
+            verifier,
+            written: 0,
+            _reservation: reservation,
+        })
     }
 
     fn write_all(&mut self, pieces: &[Bytes]) -> io::Result<()> {
@@ -93,7 +108,11 @@ fn create_file(path: &Path, large: bool) -> io::Result<(File, Option<Tail>)> {
     if large && let Some(file) = direct::create(path)? {
         return Ok((file, Some(Tail::default())));
     }
-    OpenOptions::new().write(true).create_new(true).open(path).map(|file| (file, None))
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(path)
+        .map(|file| (file, None))
 }
 
 impl ChunkWriter for DiskWriter {
@@ -101,22 +120,38 @@ impl ChunkWriter for DiskWriter {
         let id = self.facts.id;
         self.written += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
         if self.written > u64::from(self.facts.length) {
-            return Err(EngineError::Length { id, expected: self.facts.length.into(), found: self.written });
+            return Err(EngineError::Length {
+                id,
+                expected: self.facts.length.into(),
+                found: self.written,
+            });
         }
-        let verifier = self.verifier.as_mut().expect("taken only by finish, which consumes the writer");
+        let verifier = self
+            .verifier
+            .as_mut()
+            .expect("taken only by finish, which consumes the writer");
         for piece in pieces {
-            verifier.update(piece).map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
+            verifier
+                .update(piece)
+                .map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
         }
-        self.write_all(pieces).map_err(|e| EngineError::io("write", &self.tmp.path, e))
+        self.write_all(pieces)
+            .map_err(|e| EngineError::io("write", &self.tmp.path, e))
     }
 
     fn finish(mut self: Box<Self>) -> Result<Finished, EngineError> {
         let id = self.facts.id;
         if self.written != u64::from(self.facts.length) {
-            return Err(EngineError::Length { id, expected: self.facts.length.into(), found: self.written });
+            return Err(EngineError::Length {
+                id,
+                expected: self.facts.length.into(),
+                found: self.written,
+            });
         }
         let verifier = self.verifier.take().expect("finish runs once");
-        verifier.finish().map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
+        verifier
+            .finish()
+            .map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
         let io_error = |action| {
             let path = self.tmp.path.clone();
             move |e| EngineError::io(action, path, e)

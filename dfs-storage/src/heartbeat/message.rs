@@ -36,7 +36,10 @@ impl Inventory {
             return None;
         }
         Some(InventoryPage {
-            after: self.after.map(|id| id_bytes(id.as_bytes())).unwrap_or_default(),
+            after: self
+                .after
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
             chunks: held(&page.chunks),
             last: page.last,
             run: self.run,
@@ -68,7 +71,11 @@ pub(super) fn heartbeat(
         inventory_seq: difference.seq,
         active_streams: node.counters.streams.load(Ordering::Relaxed),
         inventory,
-        quarantined: difference.set_aside.iter().map(|copy| quarantined(copy)).collect(),
+        quarantined: difference
+            .set_aside
+            .iter()
+            .map(|copy| quarantined(copy))
+            .collect(),
         notices: difference.notices.iter().map(Into::into).collect(),
         now_ns: unix_now_ns(),
         ..HeartbeatRequest::default()

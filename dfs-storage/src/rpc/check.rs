@@ -18,12 +18,18 @@ fn refused(code: ErrorCode, message: impl Into<String>) -> RpcError {
 pub(super) fn addressee(node: &Node, cluster_id: &[u8], node_id: u32) -> Result<(), RpcError> {
     let ours = node.member()?;
     if cluster_id != ours.cluster.as_bytes() {
-        return Err(refused(ErrorCode::WrongCluster, format!("{} belongs to cluster {}", node.name, ours.cluster)));
+        return Err(refused(
+            ErrorCode::WrongCluster,
+            format!("{} belongs to cluster {}", node.name, ours.cluster),
+        ));
     }
     if node_id != ours.node.0 {
         return Err(refused(
             ErrorCode::WrongNode,
-            format!("this is node {} ({}), the request is for node {node_id}", ours.node, node.name),
+            format!(
+                "this is node {} ({}), the request is for node {node_id}",
+                ours.node, node.name
+            ),
         ));
     }
     Ok(())
@@ -33,7 +39,10 @@ pub(super) fn addressee(node: &Node, cluster_id: &[u8], node_id: u32) -> Result<
 pub(super) fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     let id = convert::chunk_id(bytes)?;
     if id.is_zero() {
-        return Err(refused(ErrorCode::InvalidArgument, "a hole is not stored anywhere"));
+        return Err(refused(
+            ErrorCode::InvalidArgument,
+            "a hole is not stored anywhere",
+        ));
     }
     Ok(id)
 }
@@ -44,14 +53,20 @@ pub(super) fn put_header(node: &Node, header: &PutChunkHeader) -> Result<ChunkFa
     if header.length == 0 || header.length > CHUNK_SIZE_MAX {
         return Err(refused(
             ErrorCode::InvalidArgument,
-            format!("a chunk has 1 to {CHUNK_SIZE_MAX} bytes, not {}", header.length),
+            format!(
+                "a chunk has 1 to {CHUNK_SIZE_MAX} bytes, not {}",
+                header.length
+            ),
         ));
     }
     let blocks = checksum::block_count(header.length.into());
     if header.block_crc32c.len() != blocks {
         return Err(refused(
             ErrorCode::InvalidArgument,
-            format!("{} block checksums came for {blocks} blocks", header.block_crc32c.len()),
+            format!(
+                "{} block checksums came for {blocks} blocks",
+                header.block_crc32c.len()
+            ),
         ));
     }
     Ok(ChunkFacts {
@@ -67,10 +82,16 @@ pub(super) fn put_header(node: &Node, header: &PutChunkHeader) -> Result<ChunkFa
 pub(super) fn forwards(this: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
     let mut nodes = BTreeSet::from([this.0]);
     if header.forward.len() > FORWARD_MAX {
-        return Err(refused(ErrorCode::InvalidArgument, format!("more than {FORWARD_MAX} other replicas")));
+        return Err(refused(
+            ErrorCode::InvalidArgument,
+            format!("more than {FORWARD_MAX} other replicas"),
+        ));
     }
     if let Some(twice) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
-        return Err(refused(ErrorCode::InvalidArgument, format!("node {} is named twice", twice.node_id)));
+        return Err(refused(
+            ErrorCode::InvalidArgument,
+            format!("node {} is named twice", twice.node_id),
+        ));
     }
     let quorum = header.write_quorum as usize;
     if quorum == 0 {

@@ -32,7 +32,10 @@ impl Control {
         Self { node }
     }
 
-    async fn delete(&self, request: v1::DeleteChunkRequest) -> Result<v1::DeleteChunkResponse, RpcError> {
+    async fn delete(
+        &self,
+        request: v1::DeleteChunkRequest,
+    ) -> Result<v1::DeleteChunkResponse, RpcError> {
         check::addressee(&self.node, &request.cluster_id, request.node_id)?;
         let id = check::chunk_id(&request.chunk_id)?;
         let existed = self.node.on_disk(move |engine| engine.delete(id)).await?;
@@ -42,26 +45,45 @@ impl Control {
         Ok(v1::DeleteChunkResponse { existed })
     }
 
-    async fn verify(&self, request: v1::VerifyChunkRequest) -> Result<v1::VerifyChunkResponse, RpcError> {
+    async fn verify(
+        &self,
+        request: v1::VerifyChunkRequest,
+    ) -> Result<v1::VerifyChunkResponse, RpcError> {
         check::addressee(&self.node, &request.cluster_id, request.node_id)?;
         let id = check::chunk_id(&request.chunk_id)?;
         let facts = self
             .node
             .on_disk(move |engine| match engine.verify(id) {
                 // The disk works, only this copy is bad.
-                Err(error) if error.is_of_one_file() => Err(EngineError::Corrupt { id, reason: error.to_string() }),
+                Err(error) if error.is_of_one_file() => Err(EngineError::Corrupt {
+                    id,
+                    reason: error.to_string(),
+                }),
                 verified => verified,
             })
             .await
             .inspect_err(|error| self.node.note_bad_copy(id, error))?;
-        Ok(v1::VerifyChunkResponse { length: facts.length, sha256: Bytes::copy_from_slice(&facts.sha256) })
+        Ok(v1::VerifyChunkResponse {
+            length: facts.length,
+            sha256: Bytes::copy_from_slice(&facts.sha256),
+        })
     }
 
-    async fn stat(&self, request: v1::StatChunksRequest) -> Result<v1::StatChunksResponse, RpcError> {
+    async fn stat(
+        &self,
+        request: v1::StatChunksRequest,
+    ) -> Result<v1::StatChunksResponse, RpcError> {
         if request.chunk_ids.len() > STAT_MAX {
-            return Err(RpcError::new(ErrorCode::InvalidArgument, format!("more than {STAT_MAX} chunks")));
+            return Err(RpcError::new(
+                ErrorCode::InvalidArgument,
+                format!("more than {STAT_MAX} chunks"),
+            ));
         }
-        let ids = request.chunk_ids.iter().map(|id| convert::chunk_id(id)).collect::<Result<Vec<_>, _>>()?;
+        let ids = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<Vec<_>, _>>()?;
         let node = self.node.clone();
         let find = move |id| match node.find(id) {
             // A copy that cannot be examined counts as missing. It must not prevent an answer about the others.
@@ -71,9 +93,18 @@ impl Control {
             }
             found => found,
         };
-        let found = self.node.on_disk(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>()).await?;
-        let (present, verified_ns) = found.into_iter().map(|found| (found.is_some(), found.unwrap_or(0))).unzip();
-        Ok(v1::StatChunksResponse { present, verified_ns })
+        let found = self
+            .node
+            .on_disk(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>())
+            .await?;
+        let (present, verified_ns) = found
+            .into_iter()
+            .map(|found| (found.is_some(), found.unwrap_or(0)))
+            .unzip();
+        Ok(v1::StatChunksResponse {
+            present,
+            verified_ns,
+        })
     }
 
     async fn status(&self) -> Result<v1::NodeStatusResponse, RpcError> {
@@ -81,7 +112,9 @@ impl Control {
         let member = self.node.membership.get();
         Ok(v1::NodeStatusResponse {
             node_id: member.map_or(0, |member| member.node.0),
-            cluster_id: member.map(|member| Bytes::copy_from_slice(member.cluster.as_bytes())).unwrap_or_default(),
+            cluster_id: member
+                .map(|member| Bytes::copy_from_slice(member.cluster.as_bytes()))
+                .unwrap_or_default(),
             name: self.node.name.clone(),
             capacity_bytes: usage.capacity_bytes,
             used_bytes: usage.used_bytes,
@@ -98,7 +131,11 @@ fn answer<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
 
 /// Calls that carry chunk bytes are intercepted before they reach the generated server.
 fn taken_before() -> Status {
-    RpcError::new(ErrorCode::Internal, "a call with chunk bytes reached the wrong handler").into()
+    RpcError::new(
+        ErrorCode::Internal,
+        "a call with chunk bytes reached the wrong handler",
+    )
+    .into()
 }
 
 #[tonic::async_trait]
@@ -112,7 +149,10 @@ impl StorageService for Control {
         Err(taken_before())
     }
 
-    async fn get_chunk(&self, _: Request<v1::GetChunkRequest>) -> Result<Response<Self::GetChunkStream>, Status> {
+    async fn get_chunk(
+        &self,
+        _: Request<v1::GetChunkRequest>,
+    ) -> Result<Response<Self::GetChunkStream>, Status> {
         Err(taken_before())
     }
 
@@ -137,7 +177,10 @@ impl StorageService for Control {
         answer(self.stat(request.into_inner()).await)
     }
 
-    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusResponse>, Status> {
+    async fn node_status(
+        &self,
+        _: Request<v1::NodeStatusRequest>,
+    ) -> Result<Response<v1::NodeStatusResponse>, Status> {
         answer(self.status().await)
     }
 }

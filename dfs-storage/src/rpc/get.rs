@@ -48,21 +48,28 @@ pub(super) async fn get_chunk(node: Arc<Node>, body: Body) -> Response<Body> {
 
 async fn handle(node: &Arc<Node>, body: Body) -> Result<Body, RpcError> {
     let mut reader = MessageReader::new(body);
-    let request = timeout(node.limits.stall, stream::read_message::<GetChunkRequest>(&mut reader))
-        .await
-        .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the request did not come"))??
-        .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "an empty request"))?;
+    let request = timeout(
+        node.limits.stall,
+        stream::read_message::<GetChunkRequest>(&mut reader),
+    )
+    .await
+    .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the request did not come"))??
+    .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "an empty request"))?;
     check::addressee(node, &request.cluster_id, request.node_id)?;
     let id = check::chunk_id(&request.chunk_id)?;
     let opened = {
         let reading = node.clone();
-        node.pool.run(move || open_and_read_small(&reading, id, request.offset, request.length)).await?
+        node.pool
+            .run(move || open_and_read_small(&reading, id, request.offset, request.length))
+            .await?
     };
     let (mut sender, body) = stream::body(FRAMES);
     let (chunk, range) = match opened.map_err(|error| failed(node, id, error))? {
         Opened::Large(chunk, range) => (chunk, range),
         Opened::Small(header, data) => {
-            node.counters.bytes_read.fetch_add(data.len() as u64, Ordering::Relaxed);
+            node.counters
+                .bytes_read
+                .fetch_add(data.len() as u64, Ordering::Relaxed);
             let sent = async {
                 sender.send(Some(&header), data).await?;
                 sender.finish().await
@@ -107,14 +114,25 @@ impl Range {
     /// Widens the requested range; `length` 0 means to the end.
     fn widened(facts: &ChunkFacts, offset: u32, length: u32) -> Result<Self, EngineError> {
         let block = BLOCK_BYTES as u64;
-        let end = if length == 0 { u64::from(facts.length) } else { u64::from(offset) + u64::from(length) };
+        let end = if length == 0 {
+            u64::from(facts.length)
+        } else {
+            u64::from(offset) + u64::from(length)
+        };
         if offset >= facts.length || end > u64::from(facts.length) {
-            return Err(EngineError::Length { id: facts.id, expected: end, found: facts.length.into() });
+            return Err(EngineError::Length {
+                id: facts.id,
+                expected: end,
+                found: facts.length.into(),
+            });
         }
         let start = u64::from(offset) / block * block;
         let end = end.next_multiple_of(block).min(facts.length.into());
         let narrow = |number: u64| u32::try_from(number).expect("at most the chunk's length");
-        Ok(Self { offset: narrow(start), length: narrow(end - start) })
+        Ok(Self {
+            offset: narrow(start),
+            length: narrow(end - start),
+        })
     }
 
     fn header(self, facts: &ChunkFacts) -> GetChunkHeader {
@@ -137,26 +155,47 @@ enum Opened {
 }
 
 /// Opens a chunk. A small range is read at once if there is memory for it, or else it is treated like a large one.
-fn open_and_read_small(node: &Node, id: ChunkId, offset: u32, length: u32) -> Result<Opened, EngineError> {
+fn open_and_read_small(
+    node: &Node,
+    id: ChunkId,
+    offset: u32,
+    length: u32,
+) -> Result<Opened, EngineError> {
     let chunk = node.disks.open(id)?;
     let range = Range::widened(chunk.facts(), offset, length)?;
     let wanted = Some(range.length).filter(|length| *length <= SMALL_BYTES);
     let Some(grant) = wanted.and_then(|length| node.budgets.reads.try_take(length as usize)) else {
         return Ok(Opened::Large(chunk, range));
     };
-    let held = Held { grant: Some(grant), stream: Arc::default() };
+    let held = Held {
+        grant: Some(grant),
+        stream: Arc::default(),
+    };
     let mut buffer = node.buffers.take(range.length as usize, held);
-    read(chunk.as_ref(), range.offset, buffer.as_mut_slice(), node.limits.verify_reads)?;
+    read(
+        chunk.as_ref(),
+        range.offset,
+        buffer.as_mut_slice(),
+        node.limits.verify_reads,
+    )?;
     Ok(Opened::Small(range.header(chunk.facts()), buffer.freeze()))
 }
 
-fn read(chunk: &dyn StoredChunk, offset: u32, buffer: &mut [u8], verify: bool) -> Result<(), EngineError> {
+fn read(
+    chunk: &dyn StoredChunk,
+    offset: u32,
+    buffer: &mut [u8],
+    verify: bool,
+) -> Result<(), EngineError> {
     chunk.read_at(buffer, offset)?;
     if verify {
         let facts = chunk.facts();
         facts
             .check_blocks(offset, buffer)
-            .map_err(|mismatch| EngineError::Corrupt { id: facts.id, reason: mismatch.to_string() })?;
+            .map_err(|mismatch| EngineError::Corrupt {
+                id: facts.id,
+                reason: mismatch.to_string(),
+            })?;
     }
     Ok(())
 }
@@ -173,17 +212,24 @@ async fn send_range(
     header: GetChunkHeader,
     sender: &mut Sender,
 ) -> Result<(), Sending> {
-    let (mut header, mut memory) = (Some(header), Memory::new(&node.budgets.reads));
+    let mut header = Some(header);
+    let mut memory = Memory::new(&node.budgets.reads);
     let patience = node.limits.stall * READER_PATIENCE;
-    let (mut offset, end) = (range.offset, range.offset + range.length);
+    let mut offset = range.offset;
+    let end = range.offset + range.length;
     let verify = node.limits.verify_reads;
     while offset < end {
         let wanted = (end - offset).min(MESSAGE_BYTES as u32);
-        let (length, held) = memory.take(wanted, patience).await.map_err(Sending::Failed)?;
+        let (length, held) = memory
+            .take(wanted, patience)
+            .await
+            .map_err(Sending::Failed)?;
         let lent = held.grant.as_ref().map(Grant::lent);
         let mut buffer = node.buffers.take(length as usize, held);
         let part = chunk.clone();
-        let filled = node.pool.run(move || read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer));
+        let filled = node.pool.run(move || {
+            read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
+        });
         let buffer = filled
             .await
             .map_err(|error| {
@@ -191,7 +237,12 @@ async fn send_range(
                 Sending::Failed(error)
             })?
             .map_err(|error| Sending::Failed(failed(node, chunk.facts().id, error)))?;
-        match timeout(patience, sender.send(header.take().as_ref(), buffer.freeze())).await {
+        match timeout(
+            patience,
+            sender.send(header.take().as_ref(), buffer.freeze()),
+        )
+        .await
+        {
             Ok(Ok(())) => {}
             Ok(Err(Closed)) => return Err(Sending::Closed),
             Err(_) => {
@@ -199,7 +250,9 @@ async fn send_range(
                 return Err(Sending::Failed(RpcError::new(ErrorCode::TimedOut, message)));
             }
         }
-        node.counters.bytes_read.fetch_add(length.into(), Ordering::Relaxed);
+        node.counters
+            .bytes_read
+            .fetch_add(length.into(), Ordering::Relaxed);
         offset += length;
     }
     Ok(())
@@ -220,7 +273,12 @@ struct Memory<'a> {
 
 impl<'a> Memory<'a> {
     fn new(shared: &'a Budget) -> Self {
-        Self { shared, own: Budget::new(BLOCK_BYTES), waiting: None, mark: Arc::default() }
+        Self {
+            shared,
+            own: Budget::new(BLOCK_BYTES),
+            waiting: None,
+            mark: Arc::default(),
+        }
     }
 
     /// Memory for the next message of up to `wanted` bytes, and its length.
@@ -255,11 +313,26 @@ impl<'a> Memory<'a> {
                 grant = own => (grant, false),
             }
         };
-        let late = |_| RpcError::new(ErrorCode::Overloaded, "no memory for this read within the deadline");
+        let late = |_| {
+            RpcError::new(
+                ErrorCode::Overloaded,
+                "no memory for this read within the deadline",
+            )
+        };
         let (grant, is_shared) = timeout(patience, either).await.map_err(late)?;
         self.waiting = Some(shared).filter(|_| !is_shared);
-        let length = if is_shared { wanted } else { wanted.min(BLOCK_BYTES as u32) };
-        Ok((length, Held { grant: Some(grant), stream: self.mark.clone() }))
+        let length = if is_shared {
+            wanted
+        } else {
+            wanted.min(BLOCK_BYTES as u32)
+        };
+        Ok((
+            length,
+            Held {
+                grant: Some(grant),
+                stream: self.mark.clone(),
+            },
+        ))
     }
 }
 
@@ -272,8 +345,10 @@ mod tests {
     #[tokio::test]
     async fn a_stream_goes_on_block_by_block_while_others_hold_the_memory() {
         const ALL: u32 = MESSAGE_BYTES as u32;
-        let (budget, patience) = (Budget::new(MESSAGE_BYTES), Duration::from_secs(60));
-        let (mut other, mut stream) = (Memory::new(&budget), Memory::new(&budget));
+        let budget = Budget::new(MESSAGE_BYTES);
+        let patience = Duration::from_secs(60);
+        let mut other = Memory::new(&budget);
+        let mut stream = Memory::new(&budget);
         let (length, stands_still) = other.take(ALL, patience).await.expect("free");
         assert_eq!(length, ALL);
         for _ in 0..3 {
@@ -282,11 +357,18 @@ mod tests {
         }
         let mut third = Memory::new(&budget);
         let _block = third.take(ALL, patience).await.expect("its own");
-        assert!(third.take(ALL, Duration::from_millis(1)).await.is_err(), "one at a time");
+        assert!(
+            third.take(ALL, Duration::from_millis(1)).await.is_err(),
+            "one at a time"
+        );
         let mut later = Memory::new(&budget);
         drop(later.take(ALL, patience).await.expect("its own"));
         drop(stands_still);
-        assert_eq!(later.take(ALL, patience).await.expect("its own").0, BLOCK_BYTES as u32, "it is not its turn");
+        assert_eq!(
+            later.take(ALL, patience).await.expect("its own").0,
+            BLOCK_BYTES as u32,
+            "it is not its turn"
+        );
         let (length, _message) = stream.take(ALL, patience).await.expect("free again");
         assert_eq!(length, ALL);
     }
@@ -300,7 +382,11 @@ mod tests {
             sha256: [0; 32],
             block_crcs: vec![1, 2, 3, 4],
         };
-        let range = |offset, length| Range::widened(&facts, offset, length).map(|r| (r.offset, r.length)).ok();
+        let range = |offset, length| {
+            Range::widened(&facts, offset, length)
+                .map(|r| (r.offset, r.length))
+                .ok()
+        };
         assert_eq!(range(0, 0), Some((0, 200_000)));
         assert_eq!(range(65_535, 2), Some((0, 131_072)));
         assert_eq!(range(65_536, 1), Some((65_536, 65_536)));
@@ -308,7 +394,12 @@ mod tests {
         assert_eq!(range(199_999, 2), None);
         assert_eq!(range(200_000, 0), None);
         assert_eq!(range(1, u32::MAX), None);
-        let header = Range::widened(&facts, 70_000, 70_000).expect("inside").header(&facts);
-        assert_eq!((header.offset, header.length, header.block_crc32c), (65_536, 131_072, vec![2, 3]));
+        let header = Range::widened(&facts, 70_000, 70_000)
+            .expect("inside")
+            .header(&facts);
+        assert_eq!(
+            (header.offset, header.length, header.block_crc32c),
+            (65_536, 131_072, vec![2, 3])
+        );
     }
 }

@@ -60,15 +60,26 @@ pub(super) async fn put_chunk(node: Arc<Node>, body: Body, traffic: Traffic) -> 
     }
 }
 
-async fn handle(node: &Arc<Node>, body: Body, traffic: &Traffic) -> Result<PutChunkResponse, RpcError> {
+async fn handle(
+    node: &Arc<Node>,
+    body: Body,
+    traffic: &Traffic,
+) -> Result<PutChunkResponse, RpcError> {
     let mut reader = Reader::<PutChunkHeader>::new(body);
     let header = ingest::arrival(traffic, node.limits.stall, reader.header()).await?;
     let facts = check::put_header(node, &header)?;
     let quorum = check::forwards(node.member()?.node, &header)?;
-    let channels = header.forward.iter().map(|to| node.peers.get(&to.address)).collect::<Result<Vec<_>, _>>()?;
+    let channels = header
+        .forward
+        .iter()
+        .map(|to| node.peers.get(&to.address))
+        .collect::<Result<Vec<_>, _>>()?;
     let grant = node.budgets.uploads.take(facts.length as usize).await?;
     let thrift = Thrift::new(&node.budgets.uploads, grant.lent());
-    let held = Holding { memory: Arc::new(grant), _mark: Arc::new(node.stream_mark()) };
+    let held = Holding {
+        memory: Arc::new(grant),
+        _mark: Arc::new(node.stream_mark()),
+    };
     let (upload, queues) = Upload::start(node, facts, quorum, header, channels, held)?;
     upload.run(&mut reader, traffic, queues, thrift).await
 }
@@ -122,10 +133,18 @@ impl Upload {
         };
         let local = queue();
         node.tasks.spawn({
-            let (node, facts, outcome) = (node.clone(), facts.clone(), outcome.clone());
-            let (mark, Holding { memory, _mark: stream }) = (mark.clone(), held.clone());
+            let node = node.clone();
+            let facts = facts.clone();
+            let outcome = outcome.clone();
+            let mark = mark.clone();
+            let Holding {
+                memory,
+                _mark: stream,
+            } = held.clone();
             async move {
-                let result = ingest::write_local(&node, facts, local, &mark, memory).await.map(drop);
+                let result = ingest::write_local(&node, facts, local, &mark, memory)
+                    .await
+                    .map(drop);
                 if result.is_ok() {
                     crash::point(Point::PrimaryStored);
                 }
@@ -135,8 +154,16 @@ impl Upload {
         });
         for (to, channel) in header.forward.iter().zip(channels) {
             pending.insert(NodeId(to.node_id));
-            let header = PutChunkHeader { forward: vec![], write_quorum: 1, node_id: to.node_id, ..header.clone() };
-            let Holding { memory, _mark: mark } = held.clone();
+            let header = PutChunkHeader {
+                forward: vec![],
+                write_quorum: 1,
+                node_id: to.node_id,
+                ..header.clone()
+            };
+            let Holding {
+                memory,
+                _mark: mark,
+            } = held.clone();
             let copy = forward(node.clone(), to.clone(), channel, header, queue(), memory);
             let outcome = outcome.clone();
             node.tasks.spawn(async move {
@@ -144,8 +171,18 @@ impl Upload {
                 drop(mark);
             });
         }
-        let (stored, failed) = (vec![], vec![]);
-        let upload = Self { node: node.clone(), facts, quorum, outcomes, pending, stored, failed, mark };
+        let stored = vec![];
+        let failed = vec![];
+        let upload = Self {
+            node: node.clone(),
+            facts,
+            quorum,
+            outcomes,
+            pending,
+            stored,
+            failed,
+            mark,
+        };
         Ok((upload, queues))
     }
 
@@ -176,7 +213,11 @@ impl Upload {
         queues: Vec<mpsc::Sender<Batch>>,
         thrift: Thrift<'_>,
     ) -> Result<(), RpcError> {
-        let feed = pass_on(Feed::new(reader, traffic, self.facts.length, self.node.limits.stall), queues, thrift);
+        let feed = pass_on(
+            Feed::new(reader, traffic, self.facts.length, self.node.limits.stall),
+            queues,
+            thrift,
+        );
         let mut feed = std::pin::pin!(feed);
         loop {
             tokio::select! {
@@ -203,7 +244,11 @@ impl Upload {
                 Ok(Some(outcome)) => self.note(outcome),
                 Ok(None) | Err(_) => {
                     let late = || RpcError::new(ErrorCode::TimedOut, "the copy is not durable yet");
-                    self.failed.extend(std::mem::take(&mut self.pending).into_iter().map(|node| (node, late())));
+                    self.failed.extend(
+                        std::mem::take(&mut self.pending)
+                            .into_iter()
+                            .map(|node| (node, late())),
+                    );
                 }
             }
         }
@@ -230,12 +275,19 @@ impl Upload {
     /// The answer if the quorum cannot be reached. It names the nodes that failed, so that the client avoids them, and
     /// not this node, in its next attempt. It is an error if all of them refuse the bytes themselves.
     fn failure(self) -> Result<PutChunkResponse, RpcError> {
-        let mut message = format!("only {} of {} copies of chunk {}", self.stored.len(), self.quorum, self.facts.id);
+        let mut message = format!(
+            "only {} of {} copies of chunk {}",
+            self.stored.len(),
+            self.quorum,
+            self.facts.id
+        );
         for (node, error) in &self.failed {
             let _ = write!(message, "; node {node}: {error}");
         }
         let mut codes = self.failed.iter().map(|(_, error)| error.code);
-        let shared = codes.next().filter(|code| codes.all(|other| other == *code));
+        let shared = codes
+            .next()
+            .filter(|code| codes.all(|other| other == *code));
         if let Some(code @ (ErrorCode::Corrupt | ErrorCode::AlreadyExists)) = shared {
             return Err(RpcError::new(code, message));
         }
@@ -294,7 +346,11 @@ impl Upload {
 }
 
 /// Puts the batches into the queue of every consumer until the stream ends.
-async fn pass_on(mut feed: Feed<'_>, queues: Vec<mpsc::Sender<Batch>>, mut thrift: Thrift<'_>) -> Result<(), RpcError> {
+async fn pass_on(
+    mut feed: Feed<'_>,
+    queues: Vec<mpsc::Sender<Batch>>,
+    mut thrift: Thrift<'_>,
+) -> Result<(), RpcError> {
     while let Some(batch) = thrift.next(&mut feed, &queues).await? {
         // A queue has room for the whole chunk, so this fails only if the consumer has ended. Its outcome says why.
         for queue in &queues {
@@ -319,7 +375,8 @@ async fn forward(
         contended: Some((&node.budgets.uploads, node.limits.stall_contended)),
     };
     let target = NodeId(to.node_id);
-    let (length, memory) = (header.length, Mutex::new(Some(memory)));
+    let length = header.length;
+    let memory = Mutex::new(Some(memory));
     let arrived = |bytes| {
         if bytes >= length {
             ingest::give_back(&memory);
@@ -331,5 +388,8 @@ async fn forward(
         }
         RpcError::new(error.code, format!("{}: {}", to.address, error.message))
     });
-    Outcome { node: target, result }
+    Outcome {
+        node: target,
+        result,
+    }
 }

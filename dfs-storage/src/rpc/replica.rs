@@ -61,7 +61,12 @@ pub(super) fn replicate_chunk(node: &Arc<Node>, body: Body, traffic: Traffic) ->
     stream::response(answer_body)
 }
 
-async fn receive(node: &Arc<Node>, body: Body, traffic: &Traffic, answers: &mut Sender) -> Result<(), RpcError> {
+async fn receive(
+    node: &Arc<Node>,
+    body: Body,
+    traffic: &Traffic,
+    answers: &mut Sender,
+) -> Result<(), RpcError> {
     let mut reader = Reader::<PutChunkHeader>::new(body);
     // The primary passes on the bytes of a client, and decides itself when to give up that client. If the primary
     // itself is gone, this is noticed sooner.
@@ -69,7 +74,11 @@ async fn receive(node: &Arc<Node>, body: Body, traffic: &Traffic, answers: &mut 
     let header = ingest::arrival(traffic, stall, reader.header()).await?;
     let facts = check::put_header(node, &header)?;
     let length = facts.length;
-    let grant = node.budgets.copies.take(COPY_BYTES_MAX.min(length as usize)).await?;
+    let grant = node
+        .budgets
+        .copies
+        .take(COPY_BYTES_MAX.min(length as usize))
+        .await?;
     let thrift = Thrift::new(&node.budgets.copies, grant.lent());
     let mark = WriteMark::begin(node, facts.id)?;
     let (queue, incoming) = mpsc::channel(QUEUE);
@@ -85,7 +94,12 @@ async fn receive(node: &Arc<Node>, body: Body, traffic: &Traffic, answers: &mut 
         pass_on(feed, length as usize, queue, thrift, answers).await?;
         // The disk is busy. The sender must know that all bytes have arrived.
         if timeout(ACK_TIME, ended.notified()).await.is_err() {
-            let _ = answers.send_message(&ReplicateChunkResponse { received: length, done: false }).await;
+            let _ = answers
+                .send_message(&ReplicateChunkResponse {
+                    received: length,
+                    done: false,
+                })
+                .await;
         }
         Ok(())
     };
@@ -100,7 +114,12 @@ async fn receive(node: &Arc<Node>, body: Body, traffic: &Traffic, answers: &mut 
     crash::point(Point::ReplicaStored);
     mark.acknowledged();
     // If the sender is gone, the copy is still good, and the heartbeat reports it.
-    let _ = answers.send_message(&ReplicateChunkResponse { received: length, done: true }).await;
+    let _ = answers
+        .send_message(&ReplicateChunkResponse {
+            received: length,
+            done: true,
+        })
+        .await;
     Ok(())
 }
 
@@ -112,7 +131,9 @@ async fn pass_on(
     mut thrift: Thrift<'_>,
     answers: &mut Sender,
 ) -> Result<(), RpcError> {
-    let (mut received, mut acknowledged, mut since) = (0, 0, Instant::now());
+    let mut received = 0;
+    let mut acknowledged = 0;
+    let mut since = Instant::now();
     while let Some(batch) = thrift.next(&mut feed, slice::from_ref(&queue)).await? {
         received += batch_bytes(&batch);
         if queue.send(batch).await.is_err() {
@@ -121,10 +142,14 @@ async fn pass_on(
         // A copy that arrives in one piece is answered only by its outcome.
         let due = received - acknowledged >= ACK_BYTES || since.elapsed() >= ACK_TIME;
         if due || (received == length && acknowledged > 0) {
-            (acknowledged, since) = (received, Instant::now());
+            acknowledged = received;
+            since = Instant::now();
             let received = u32::try_from(received).expect("at most the chunk's length");
             answers
-                .send_message(&ReplicateChunkResponse { received, done: false })
+                .send_message(&ReplicateChunkResponse {
+                    received,
+                    done: false,
+                })
                 .await
                 .map_err(|_| RpcError::new(ErrorCode::Unavailable, "the sender went away"))?;
         }

@@ -49,7 +49,9 @@ impl Pass {
     /// The fraction that is done, 0 to 1. Ids are hashes, so their position in the id range tells.
     #[must_use]
     pub fn done(&self) -> f64 {
-        let head = self.cursor.map_or(0, |id| u64::from_be_bytes(*id.0.first_chunk().expect("an id has 32 bytes")));
+        let head = self.cursor.map_or(0, |id| {
+            u64::from_be_bytes(*id.0.first_chunk().expect("an id has 32 bytes"))
+        });
         head as f64 / u64::MAX as f64
     }
 }
@@ -106,23 +108,58 @@ impl Checkpoint {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let file: File = toml::from_str(text).ok().filter(|file: &File| file.format == FORMAT)?;
+        let file: File = toml::from_str(text)
+            .ok()
+            .filter(|file: &File| file.format == FORMAT)?;
         let pass = match file.pass {
             None => None,
-            Some(PassTable { started_ns, cursor, chunks, bytes, bad }) => {
+            Some(PassTable {
+                started_ns,
+                cursor,
+                chunks,
+                bytes,
+                bad,
+            }) => {
                 let cursor = cursor.map(|text| text.parse()).transpose().ok()?;
-                Some(Pass { started_ns, cursor, chunks, bytes, bad })
+                Some(Pass {
+                    started_ns,
+                    cursor,
+                    chunks,
+                    bytes,
+                    bad,
+                })
             }
         };
-        let last = file.last.map(|LastTable { started_ns, ended_ns, chunks, bytes, bad }| ScrubPass {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            bad,
-        });
-        let File { paused, next_ns, ordered, started, .. } = file;
-        Some(Self { paused, next_ns, pass, last, ordered, started })
+        let last = file.last.map(
+            |LastTable {
+                 started_ns,
+                 ended_ns,
+                 chunks,
+                 bytes,
+                 bad,
+             }| ScrubPass {
+                started_ns,
+                ended_ns,
+                chunks,
+                bytes,
+                bad,
+            },
+        );
+        let File {
+            paused,
+            next_ns,
+            ordered,
+            started,
+            ..
+        } = file;
+        Some(Self {
+            paused,
+            next_ns,
+            pass,
+            last,
+            ordered,
+            started,
+        })
     }
 
     /// Writes the checkpoint to a data directory, durably.
@@ -130,22 +167,52 @@ impl Checkpoint {
     /// # Errors
     /// The disk failed. The old checkpoint is still there then.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
-        let pass = self.pass.map(|Pass { started_ns, cursor, chunks, bytes, bad }| PassTable {
-            started_ns,
-            cursor: cursor.map(|id| id.to_string()),
-            chunks,
-            bytes,
-            bad,
-        });
-        let last = self.last.map(|ScrubPass { started_ns, ended_ns, chunks, bytes, bad }| LastTable {
-            started_ns,
-            ended_ns,
-            chunks,
-            bytes,
-            bad,
-        });
-        let Self { paused, next_ns, ordered, started, .. } = *self;
-        let file = File { format: FORMAT, paused, next_ns, ordered, started, pass, last };
+        let pass = self.pass.map(
+            |Pass {
+                 started_ns,
+                 cursor,
+                 chunks,
+                 bytes,
+                 bad,
+             }| PassTable {
+                started_ns,
+                cursor: cursor.map(|id| id.to_string()),
+                chunks,
+                bytes,
+                bad,
+            },
+        );
+        let last = self.last.map(
+            |ScrubPass {
+                 started_ns,
+                 ended_ns,
+                 chunks,
+                 bytes,
+                 bad,
+             }| LastTable {
+                started_ns,
+                ended_ns,
+                chunks,
+                bytes,
+                bad,
+            },
+        );
+        let Self {
+            paused,
+            next_ns,
+            ordered,
+            started,
+            ..
+        } = *self;
+        let file = File {
+            format: FORMAT,
+            paused,
+            next_ns,
+            ordered,
+            started,
+            pass,
+            last,
+        };
         let text = toml::to_string(&file).map_err(io::Error::other)?;
         data_dir::write_file(dir, FILE, text.as_bytes())
     }
@@ -159,16 +226,48 @@ mod tests {
     fn it_survives_and_nonsense_is_as_good_as_nothing() {
         let tmp = tempfile::tempdir().expect("tmp");
         assert_eq!(Checkpoint::load(tmp.path()), None);
-        let pass = Pass { started_ns: 5, cursor: Some(ChunkId([0x80; 32])), chunks: 1, bytes: 2, bad: 3 };
-        let last = ScrubPass { started_ns: 1, ended_ns: 2, chunks: 3, bytes: 4, bad: 5 };
-        let full = Checkpoint { paused: true, next_ns: 9, pass: Some(pass), last: Some(last), ordered: 8, started: 7 };
+        let pass = Pass {
+            started_ns: 5,
+            cursor: Some(ChunkId([0x80; 32])),
+            chunks: 1,
+            bytes: 2,
+            bad: 3,
+        };
+        let last = ScrubPass {
+            started_ns: 1,
+            ended_ns: 2,
+            chunks: 3,
+            bytes: 4,
+            bad: 5,
+        };
+        let full = Checkpoint {
+            paused: true,
+            next_ns: 9,
+            pass: Some(pass),
+            last: Some(last),
+            ordered: 8,
+            started: 7,
+        };
         for checkpoint in [Checkpoint::default(), full] {
             checkpoint.save(tmp.path()).expect("saved");
             assert_eq!(Checkpoint::load(tmp.path()), Some(checkpoint));
         }
-        fs::write(tmp.path().join(FILE), "format = 1\npaused = false\nnext_ns = 0\n").expect("write");
-        assert_eq!(Checkpoint::load(tmp.path()), Some(Checkpoint::default()), "before orders were saved");
-        for text in ["", "format = 2\npaused = false\nnext_ns = 0\n", "\u{0}", "format = 1\npaused = 7\n"] {
+        fs::write(
+            tmp.path().join(FILE),
+            "format = 1\npaused = false\nnext_ns = 0\n",
+        )
+        .expect("write");
+        assert_eq!(
+            Checkpoint::load(tmp.path()),
+            Some(Checkpoint::default()),
+            "before orders were saved"
+        );
+        for text in [
+            "",
+            "format = 2\npaused = false\nnext_ns = 0\n",
+            "\u{0}",
+            "format = 1\npaused = 7\n",
+        ] {
             fs::write(tmp.path().join(FILE), text).expect("write");
             assert_eq!(Checkpoint::load(tmp.path()), None, "{text:?}");
         }
@@ -176,7 +275,17 @@ mod tests {
 
     #[test]
     fn the_part_done_is_the_place_among_the_ids() {
-        let done = |head: u8| Pass { cursor: Some(ChunkId([head; 32])), ..Pass::default() }.done();
-        assert!(Pass::default().done() == 0.0 && (done(0x80) - 0.5).abs() < 0.01 && (done(0xff) - 1.0).abs() < 0.01);
+        let done = |head: u8| {
+            Pass {
+                cursor: Some(ChunkId([head; 32])),
+                ..Pass::default()
+            }
+            .done()
+        };
+        assert!(
+            Pass::default().done() == 0.0
+                && (done(0x80) - 0.5).abs() < 0.01
+                && (done(0xff) - 1.0).abs() < 0.01
+        );
     }
 }

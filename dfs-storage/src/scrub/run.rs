@@ -23,7 +23,11 @@ const IDS: usize = 512;
 const TROUBLE: Duration = Duration::from_secs(10);
 /// Pause before the progress is saved again if that has failed. A disk that is full may stay so for long. And a disk is taken
 /// out if it fails in many ten seconds of five minutes, but must not be for one bad file.
-const SAVE_AGAIN_AFTER: Duration = if cfg!(test) { SAVE_AFTER } else { Duration::from_secs(60) };
+const SAVE_AGAIN_AFTER: Duration = if cfg!(test) {
+    SAVE_AFTER
+} else {
+    Duration::from_secs(60)
+};
 
 /// The chunks that a pass reads next.
 #[derive(Default)]
@@ -42,14 +46,16 @@ pub(super) async fn run(scrub: &Arc<Scrub>, node: &Arc<Node>) {
     let mut saved = (Instant::now(), 0);
     let mut failed: Option<Instant> = None;
     loop {
-        let is_due =
-            scrub.state().unsaved || saved.1 >= SAVE_CHUNKS || (saved.1 > 0 && saved.0.elapsed() >= SAVE_AFTER);
+        let is_due = scrub.state().unsaved
+            || saved.1 >= SAVE_CHUNKS
+            || (saved.1 > 0 && saved.0.elapsed() >= SAVE_AFTER);
         if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_AGAIN_AFTER) {
             let error = save(scrub, node).await.err();
             if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
                 warn_unsaved(scrub, error);
             }
-            (saved, failed) = ((Instant::now(), 0), error.map(|_| Instant::now()));
+            saved = (Instant::now(), 0);
+            failed = error.map(|_| Instant::now());
         }
         let rest = match scrub.next(unix_now_ns()) {
             Next::Rest(rest) => rest,
@@ -64,7 +70,11 @@ pub(super) async fn run(scrub: &Arc<Scrub>, node: &Arc<Node>) {
                 }
             },
         };
-        let rest = if failed.is_some() { rest.min(SAVE_AGAIN_AFTER) } else { rest };
+        let rest = if failed.is_some() {
+            rest.min(SAVE_AGAIN_AFTER)
+        } else {
+            rest
+        };
         // Even without a pause, other tasks get their turn here.
         tokio::select! {
             () = sleep(rest) => {}
@@ -92,7 +102,11 @@ pub(super) async fn save(scrub: &Arc<Scrub>, node: &Node) -> Result<(), String> 
     let save = move || {
         let path = disk.path();
         disk.must_be_there()?;
-        disk.with(|_| checkpoint.save(path).map_err(|error| EngineError::io("write the checkpoint in", path, error)))
+        disk.with(|_| {
+            checkpoint
+                .save(path)
+                .map_err(|error| EngineError::io("write the checkpoint in", path, error))
+        })
     };
     let saved = node.pool.run(save).await;
     let error = match saved {
@@ -135,8 +149,15 @@ async fn step(
             }
             Ok::<_, EngineError>(ids)
         };
-        let ids = node.pool.run(list).await?.map_err(|error| RpcError::new(error.code(), error.to_string()))?;
-        *ahead = Ahead { ids: ids.into(), after: cursor };
+        let ids = node
+            .pool
+            .run(list)
+            .await?
+            .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
+        *ahead = Ahead {
+            ids: ids.into(),
+            after: cursor,
+        };
     }
     let Some(id) = ahead.ids.pop_front() else {
         end(scrub, node);
@@ -145,7 +166,10 @@ async fn step(
     ahead.after = Some(id);
     let started = Instant::now();
     let disk = scrub.disk.clone();
-    let judged = node.pool.run(move || disk.with(|engine| engine.judge(id, false))).await?;
+    let judged = node
+        .pool
+        .run(move || disk.with(|engine| engine.judge(id, false)))
+        .await?;
     let took = started.elapsed();
     let bytes = match judged {
         Ok(Judged::Whole(facts)) => Some(facts.length),
@@ -178,19 +202,26 @@ fn note(
 ) -> Duration {
     let mut state = scrub.state();
     state.pace.step(took);
-    let Some(pass) = state.checkpoint.pass.as_mut().filter(|pass| pass.cursor == from) else {
+    let Some(pass) = state
+        .checkpoint
+        .pass
+        .as_mut()
+        .filter(|pass| pass.cursor == from)
+    else {
         return Duration::ZERO; // the pass was restarted meanwhile
     };
     pass.cursor = Some(id);
     if let Some(bytes) = bytes {
-        (pass.chunks, pass.bytes) = (pass.chunks + 1, pass.bytes + u64::from(bytes));
+        pass.chunks = pass.chunks + 1;
+        pass.bytes = pass.bytes + u64::from(bytes);
     }
     let pass = *pass;
     state.pace.sample(Instant::now(), pass.bytes, pass.done());
-    let time = scrub
-        .deadline_ns(pass)
-        .map(|deadline| Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0)));
-    let chunks = scrub.disk.with(|engine| Ok(engine.counts().0)).unwrap_or(0) as f64 * (1.0 - pass.done());
+    let time = scrub.deadline_ns(pass).map(|deadline| {
+        Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
+    });
+    let chunks =
+        scrub.disk.with(|engine| Ok(engine.counts().0)).unwrap_or(0) as f64 * (1.0 - pass.done());
     state.pace.pause(node.pool.busy(), Left { chunks, time })
 }
 
@@ -198,16 +229,36 @@ fn note(
 fn end(scrub: &Scrub, node: &Node) {
     let now_ns = unix_now_ns();
     let mut state = scrub.state();
-    let Some(Pass { started_ns, chunks, bytes, bad, .. }) = state.checkpoint.pass.take() else { return };
-    let pass = ScrubPass { started_ns, ended_ns: now_ns, chunks, bytes, bad };
+    let Some(Pass {
+        started_ns,
+        chunks,
+        bytes,
+        bad,
+        ..
+    }) = state.checkpoint.pass.take()
+    else {
+        return;
+    };
+    let pass = ScrubPass {
+        started_ns,
+        ended_ns: now_ns,
+        chunks,
+        bytes,
+        bad,
+    };
     state.checkpoint.last = Some(pass);
     let interval = scrub.settings.interval.unwrap_or_default();
     state.checkpoint.next_ns = started_ns.saturating_add(nanos(interval)).max(now_ns);
     state.unsaved = true;
     drop(state);
     tracing::info!(disk = %scrub.disk.path().display(), chunks, bytes, bad, "a pass of the scrub is done");
-    let (id, path) = (scrub.disk.id(), scrub.disk.path().display().to_string());
-    node.changes.notice(DiskNotice { id, path, what: DiskEvent::Pass(pass) });
+    let id = scrub.disk.id();
+    let path = scrub.disk.path().display().to_string();
+    node.changes.notice(DiskNotice {
+        id,
+        path,
+        what: DiskEvent::Pass(pass),
+    });
 }
 
 #[cfg(test)]
@@ -227,7 +278,10 @@ mod tests {
         // A directory in the place of the temporary file makes the save fail.
         let obstacle = dir.path().join("SCRUB.tmp");
         fs::create_dir(&obstacle).expect("mkdir");
-        scrub.order(ScrubOrder { number: 1, verb: ScrubVerb::Pause });
+        scrub.order(ScrubOrder {
+            number: 1,
+            verb: ScrubVerb::Pause,
+        });
         save(&scrub, &node).await.expect_err("in the way");
         assert!(scrub.state().unsaved && !scrub.has_saved(1));
         fs::remove_dir(&obstacle).expect("rmdir");

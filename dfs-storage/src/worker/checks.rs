@@ -69,7 +69,14 @@ impl Queue {
         if self.cases.len() >= QUEUE_MAX {
             return false;
         }
-        self.cases.insert(id, Case { suspect, failures: 0, others: 0 });
+        self.cases.insert(
+            id,
+            Case {
+                suspect,
+                failures: 0,
+                others: 0,
+            },
+        );
         self.now.push_back(id);
         true
     }
@@ -94,7 +101,9 @@ impl Queue {
     /// The next copy to verify, or the time when there will be one.
     fn next(&mut self, now: Instant) -> Result<(ChunkId, Case), Option<Instant>> {
         let due = self.later.iter().position(|(at, _)| *at <= now);
-        let id = due.map(|at| self.later.swap_remove(at).1).or_else(|| self.now.pop_front());
+        let id = due
+            .map(|at| self.later.swap_remove(at).1)
+            .or_else(|| self.now.pop_front());
         match id {
             Some(id) => Ok((id, self.cases.get(&id).copied().unwrap_or_default())),
             None => Err(self.later.iter().map(|(at, _)| *at).min()),
@@ -106,8 +115,11 @@ impl Queue {
     fn put_off(&mut self, id: ChunkId, is_its_own: bool, now: Instant) {
         let case = self.cases.entry(id).or_default();
         let pause = AGAIN_AFTER * 2_u32.pow(case.failures.max(case.others).min(PAUSES));
-        (case.failures, case.others) =
-            if is_its_own { (case.failures + 1, 0) } else { (0, case.others.saturating_add(1)) };
+        (case.failures, case.others) = if is_its_own {
+            (case.failures + 1, 0)
+        } else {
+            (0, case.others.saturating_add(1))
+        };
         self.later.push((now + pause, id));
     }
 }
@@ -147,7 +159,8 @@ impl Checks {
     }
 
     async fn work(self, node: Arc<Node>) {
-        let (mut whole, mut since) = (Vec::new(), Instant::now());
+        let mut whole = Vec::new();
+        let mut since = Instant::now();
         loop {
             let next = self.queue().next(Instant::now());
             if next.is_err() || whole.len() >= BATCH || since.elapsed() >= BATCH_TIME {
@@ -184,7 +197,11 @@ impl Checks {
                 // Not `case`: a read may have failed while the copy was verified.
                 let case = self.queue().cases.remove(&id);
                 if case.is_some_and(|case| case.suspect) {
-                    node.changes.added(Held { id, file_id: facts.file_id, length: facts.length });
+                    node.changes.added(Held {
+                        id,
+                        file_id: facts.file_id,
+                        length: facts.length,
+                    });
                 }
                 return true;
             }
@@ -231,9 +248,15 @@ impl Checks {
 }
 
 /// Judges the copy on this node, and returns the disk on which it is.
-fn judge(disks: &crate::disks::Disks, id: ChunkId, give_up: bool) -> Result<(Option<Arc<Disk>>, Judged), EngineError> {
+fn judge(
+    disks: &crate::disks::Disks,
+    id: ChunkId,
+    give_up: bool,
+) -> Result<(Option<Arc<Disk>>, Judged), EngineError> {
     match disks.holder(id)?.cloned() {
-        Some(disk) => disk.with(|engine| engine.judge(id, give_up)).map(|judged| (Some(disk), judged)),
+        Some(disk) => disk
+            .with(|engine| engine.judge(id, give_up))
+            .map(|judged| (Some(disk), judged)),
         None => Ok((None, Judged::Missing)),
     }
 }
@@ -249,30 +272,58 @@ mod tests {
         let node = Node::with_disk(dir.path());
         let facts = ChunkFacts::of(ChunkId([1; 32]), b"x");
         let mut writer = node.disks.begin(facts.clone()).expect("begins");
-        writer.append(&[bytes::Bytes::from_static(b"x")]).expect("appends");
+        writer
+            .append(&[bytes::Bytes::from_static(b"x")])
+            .expect("appends");
         writer.finish().expect("finishes");
         let checks = Checks::default();
         checks.submit([facts.id]);
         let (id, case) = checks.queue().next(Instant::now()).expect("due");
         checks.suspect(id);
         assert!(checks.check(&node, id, case).await);
-        assert_eq!(node.changes.difference().added.len(), 1, "metadata may have heard that it is lost");
+        assert_eq!(
+            node.changes.difference().added.len(),
+            1,
+            "metadata may have heard that it is lost"
+        );
     }
 
     #[test]
     fn what_cannot_be_read_is_looked_at_for_half_a_minute() {
-        let (mut queue, id) = (Queue::default(), ChunkId([1; 32]));
+        let mut queue = Queue::default();
+        let id = ChunkId([1; 32]);
         let start = Instant::now();
         let mut now = start;
         assert!(queue.push(id, false) && !queue.push(id, true));
         let (got, case) = queue.next(now).expect("due");
-        assert_eq!((got, case), (id, Case { suspect: true, failures: 0, others: 0 }));
+        assert_eq!(
+            (got, case),
+            (
+                id,
+                Case {
+                    suspect: true,
+                    failures: 0,
+                    others: 0
+                }
+            )
+        );
         let mut looks = 1;
         loop {
             queue.put_off(id, true, now);
             let at = queue.next(now).expect_err("not yet").expect("later");
-            assert_eq!(queue.next(at), Ok((id, Case { suspect: true, failures: looks, others: 0 })));
-            (now, looks) = (at, looks + 1);
+            assert_eq!(
+                queue.next(at),
+                Ok((
+                    id,
+                    Case {
+                        suspect: true,
+                        failures: looks,
+                        others: 0
+                    }
+                ))
+            );
+            now = at;
+            looks = looks + 1;
             if looks > PAUSES {
                 break;
             }
@@ -282,24 +333,32 @@ mod tests {
 
     #[test]
     fn a_disk_that_was_away_says_nothing_about_its_copies() {
-        let (mut queue, id) = (Queue::default(), ChunkId([1; 32]));
+        let mut queue = Queue::default();
+        let id = ChunkId([1; 32]);
         let mut now = Instant::now();
         queue.push(id, true);
         assert!(queue.next(now).is_ok());
         for own in [true, true, false, false, false, false, false, false, false] {
             queue.put_off(id, own, now);
             now = queue.next(now).expect_err("not yet").expect("later");
-            assert_eq!(queue.next(now).expect("due").1.failures > 0, own, "then it is given the whole time again");
+            assert_eq!(
+                queue.next(now).expect("due").1.failures > 0,
+                own,
+                "then it is given the whole time again"
+            );
         }
     }
 
     #[test]
     fn questions_that_metadata_does_not_repeat_are_dropped() {
-        let (mut queue, id) = (Queue::default(), |n| ChunkId([n; 32]));
+        let mut queue = Queue::default();
+        let id = |n| ChunkId([n; 32]);
         queue.ask(vec![id(1), id(2)]);
         queue.push(id(3), true);
         queue.ask(vec![id(2), id(4)]);
-        let order: Vec<_> = std::iter::from_fn(|| queue.next(Instant::now()).ok()).map(|(id, _)| id.0[0]).collect();
+        let order: Vec<_> = std::iter::from_fn(|| queue.next(Instant::now()).ok())
+            .map(|(id, _)| id.0[0])
+            .collect();
         assert_eq!((order, queue.cases.len()), (vec![2, 3, 4], 3));
     }
 
@@ -307,7 +366,9 @@ mod tests {
     fn the_queue_is_bounded() {
         let mut queue = Queue::default();
         let id = |n: u32| ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]));
-        let taken = (0..2 * QUEUE_MAX as u32).filter(|n| queue.push(id(*n), false)).count();
+        let taken = (0..2 * QUEUE_MAX as u32)
+            .filter(|n| queue.push(id(*n), false))
+            .count();
         assert_eq!(taken, QUEUE_MAX);
     }
 }

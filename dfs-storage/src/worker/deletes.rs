@@ -69,7 +69,10 @@ impl Deletes {
     #[must_use]
     pub fn start(node: &Arc<Node>) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE);
-        let deletes = Self { queue, queued: Arc::default() };
+        let deletes = Self {
+            queue,
+            queued: Arc::default(),
+        };
         node.spawn_until_stop(deletes.clone().work(waiting, node.clone()));
         deletes
     }
@@ -80,7 +83,8 @@ impl Deletes {
 
     /// Queues chunks that the leader of `term` wants deleted.
     pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
-        let (mut queued, at) = (self.queued(), Instant::now());
+        let mut queued = self.queued();
+        let at = Instant::now();
         queued.term = term;
         queued.resting.retain(|_, until| *until > at);
         for id in ids {
@@ -98,17 +102,25 @@ impl Deletes {
         let mut orders = Vec::with_capacity(BATCH);
         while waiting.recv_many(&mut orders, BATCH).await > 0 {
             let batch: Vec<ChunkId> = orders.iter().map(|order| order.id).collect();
-            let (deletes, asked) = (self.clone(), std::mem::take(&mut orders));
+            let deletes = self.clone();
+            let asked = std::mem::take(&mut orders);
             let is_good = move |order: &Order| deletes.queued().is_good(order, Instant::now());
             let stop = node.stop.clone();
-            match node.on_disk(move |engine| Ok(delete_all(engine, &asked, is_good, &stop))).await {
+            match node
+                .on_disk(move |engine| Ok(delete_all(engine, &asked, is_good, &stop)))
+                .await
+            {
                 Ok((done, failed)) => {
                     crash::point(Point::ChunksDeleted);
                     node.changes.deleted(&done);
                     let until = Instant::now() + REST;
-                    self.queued().resting.extend(failed.into_iter().map(|id| (id, until)));
+                    self.queued()
+                        .resting
+                        .extend(failed.into_iter().map(|id| (id, until)));
                 }
-                Err(error) => tracing::warn!(%error, "chunks could not be deleted; metadata asks again"),
+                Err(error) => {
+                    tracing::warn!(%error, "chunks could not be deleted; metadata asks again")
+                }
             }
             let mut queued = self.queued();
             for id in &batch {
@@ -125,7 +137,8 @@ fn delete_all(
     is_good: impl Fn(&Order) -> bool,
     stop: &CancellationToken,
 ) -> (Vec<ChunkId>, Vec<ChunkId>) {
-    let (mut done, mut failed) = (Vec::with_capacity(orders.len()), Vec::new());
+    let mut done = Vec::with_capacity(orders.len());
+    let mut failed = Vec::new();
     // Checked one by one, because each deletion may take long.
     for Order { id, .. } in orders.iter().filter(|order| is_good(order)).copied() {
         match engine.delete(id) {
@@ -150,11 +163,21 @@ mod tests {
     #[test]
     fn an_order_is_good_for_a_while_and_under_its_leader() {
         let at = Instant::now();
-        let order = Order { id: ChunkId([1; 32]), term: (0, 7), at };
-        let mut queued = Queued { term: (0, 7), ..Queued::default() };
+        let order = Order {
+            id: ChunkId([1; 32]),
+            term: (0, 7),
+            at,
+        };
+        let mut queued = Queued {
+            term: (0, 7),
+            ..Queued::default()
+        };
         assert!(queued.is_good(&order, at + Duration::from_secs(29)));
         assert!(!queued.is_good(&order, at + GOOD_FOR));
         queued.term = (0, 8);
-        assert!(!queued.is_good(&order, at), "the next leader may count the copy");
+        assert!(
+            !queued.is_good(&order, at),
+            "the next leader may count the copy"
+        );
     }
 }

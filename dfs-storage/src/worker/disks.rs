@@ -48,7 +48,8 @@ type Probing = JoinHandle<Result<(), Trouble>>;
 async fn work(node: Arc<Node>, scrub: Arc<Scrub>, uuid: Uuid) {
     let disk = scrub.disk().clone();
     let mut under_way: Option<Probing> = None;
-    let (mut pause, mut since_written) = (EVERY, Duration::ZERO);
+    let mut pause = EVERY;
+    let mut since_written = Duration::ZERO;
     loop {
         let troubled = tokio::select! {
             () = sleep(pause) => pause == SOON,
@@ -59,10 +60,16 @@ async fn work(node: Arc<Node>, scrub: Arc<Scrub>, uuid: Uuid) {
         if write {
             since_written = Duration::ZERO;
         }
-        let probing = under_way.take().unwrap_or_else(|| probe(&disk, uuid, write));
+        let probing = under_way
+            .take()
+            .unwrap_or_else(|| probe(&disk, uuid, write));
         let probed = finish(probing, &mut under_way).await;
         let is_well = matches!(probed, Ok(()) | Err(Trouble::Full | Trouble::Unknown));
-        pause = if is_well && disk.failure().is_none() { EVERY } else { SOON };
+        pause = if is_well && disk.failure().is_none() {
+            EVERY
+        } else {
+            SOON
+        };
         match disk.judge(probed) {
             Some(Verdict::TakeOut(reason)) => take_out(&node, &disk, &reason),
             Some(Verdict::BringBack) => bring_back(&node, &scrub, uuid).await,
@@ -88,7 +95,10 @@ async fn finish(mut probing: Probing, under_way: &mut Option<Probing>) -> Result
         Ok(Err(error)) => Err(Trouble::Error(error.to_string())),
         Err(_) => {
             *under_way = Some(probing);
-            Err(Trouble::Gone(format!("it has not answered for {} s", PATIENCE.as_secs())))
+            Err(Trouble::Gone(format!(
+                "it has not answered for {} s",
+                PATIENCE.as_secs()
+            )))
         }
     }
 }
@@ -103,10 +113,19 @@ fn take_out(node: &Arc<Node>, disk: &Disk, reason: &str) {
         "a disk has failed and was taken out; its chunks are reported as lost"
     );
     if !node.disks.any_works() {
-        tracing::error!("every disk of this node has failed: it serves nothing until one works again");
+        tracing::error!(
+            "every disk of this node has failed: it serves nothing until one works again"
+        );
     }
-    let what = DiskEvent::Failed { reason: reason.to_owned(), copies: disk.lost() };
-    node.changes.notice(DiskNotice { id: disk.id(), path, what });
+    let what = DiskEvent::Failed {
+        reason: reason.to_owned(),
+        copies: disk.lost(),
+    };
+    node.changes.notice(DiskNotice {
+        id: disk.id(),
+        path,
+        what,
+    });
     node.changes.want_inventory();
     report_missing(node, node.changes.latest());
 }
@@ -119,11 +138,15 @@ pub fn report_missing(node: &Arc<Node>, ids: Vec<ChunkId>) {
     }
     let worker = node.clone();
     node.spawn_until_stop(async move {
-        let (disks, changes) = (worker.disks.clone(), worker.changes.clone());
+        let disks = worker.disks.clone();
+        let changes = worker.changes.clone();
         let look = move || {
-            let is_missing = |id: &ChunkId| matches!(disks.holder(*id), Ok(None) | Err(EngineError::NoDisk));
+            let is_missing =
+                |id: &ChunkId| matches!(disks.holder(*id), Ok(None) | Err(EngineError::NoDisk));
             // Reported one by one, so that the report of a copy that is stored meanwhile comes later.
-            ids.into_iter().filter(is_missing).for_each(|id| changes.removed(id));
+            ids.into_iter()
+                .filter(is_missing)
+                .for_each(|id| changes.removed(id));
         };
         match worker.pool.run(look).await {
             Ok(()) => worker.changes.wake(),
@@ -135,7 +158,8 @@ pub fn report_missing(node: &Arc<Node>, ids: Vec<ChunkId>) {
 async fn bring_back(node: &Arc<Node>, scrub: &Arc<Scrub>, uuid: Uuid) {
     let disk = scrub.disk().clone();
     let path = disk.path().display().to_string();
-    let (name, membership) = (node.name.clone(), node.membership.get().copied());
+    let name = node.name.clone();
+    let membership = node.membership.get().copied();
     let back = {
         let scrub = scrub.clone();
         dfs_proto::machine::spawn_blocking(move || {
@@ -151,7 +175,11 @@ async fn bring_back(node: &Arc<Node>, scrub: &Arc<Scrub>, uuid: Uuid) {
             // At this notice, metadata forgets which copies the node has lost. So none that may be back is named after
             // it, and those that are still missing are named again.
             node.changes.drop_unsent_losses();
-            node.changes.notice(DiskNotice { id: disk.id(), path, what: DiskEvent::Returned });
+            node.changes.notice(DiskNotice {
+                id: disk.id(),
+                path,
+                what: DiskEvent::Returned,
+            });
             node.changes.want_inventory();
             report_missing(node, node.changes.latest_lost());
             clean_up(node, Some(disk.id()));
@@ -160,7 +188,11 @@ async fn bring_back(node: &Arc<Node>, scrub: &Arc<Scrub>, uuid: Uuid) {
         Ok(Err(error)) => error,
         Err(error) => error.to_string(),
     };
-    tracing::warn!(disk = path, error, "a disk that seemed to work again cannot be used");
+    tracing::warn!(
+        disk = path,
+        error,
+        "a disk that seemed to work again cannot be used"
+    );
     disk.stays_out();
 }
 
@@ -177,9 +209,12 @@ fn clean_up(node: &Arc<Node>, returned: Option<Uuid>) {
 /// on the disk that was away: that one is `returned`, or if this is unknown, the disk with the older copy.
 async fn drop_doubles(node: Arc<Node>, returned: Option<Uuid>) {
     let _alone = node.disks.doubles.lock().await;
-    let (mut cursor, mut dropped, mut last) = (None, 0_u64, false);
+    let mut cursor = None;
+    let mut dropped = 0_u64;
+    let mut last = false;
     while !last {
-        let (disks, after) = (node.disks.clone(), cursor);
+        let disks = node.disks.clone();
+        let after = cursor;
         let ids = match node.pool.run(move || disks.ids(after, IDS)).await {
             Ok(Ok((ids, is_last))) => {
                 last = is_last;
@@ -190,13 +225,25 @@ async fn drop_doubles(node: Arc<Node>, returned: Option<Uuid>) {
             Err(error) => return tracing::debug!(%error, "copies that are there twice stay"),
         };
         cursor = ids.last().copied();
-        for id in ids.chunk_by(|a, b| a == b).filter(|same| same.len() > 1).map(|same| same[0]) {
+        for id in ids
+            .chunk_by(|a, b| a == b)
+            .filter(|same| same.len() > 1)
+            .map(|same| same[0])
+        {
             let disks = node.disks.clone();
-            match node.pool.run(move || drop_double(&disks, returned, id)).await {
+            match node
+                .pool
+                .run(move || drop_double(&disks, returned, id))
+                .await
+            {
                 Ok(Ok(true)) => dropped += 1,
                 Ok(Ok(false)) => {}
-                Ok(Err(error)) => tracing::warn!(chunk = %id, %error, "a copy that is there twice stays"),
-                Err(error) => tracing::debug!(chunk = %id, %error, "a copy that is there twice stays"),
+                Ok(Err(error)) => {
+                    tracing::warn!(chunk = %id, %error, "a copy that is there twice stays")
+                }
+                Err(error) => {
+                    tracing::debug!(chunk = %id, %error, "a copy that is there twice stays")
+                }
             }
         }
     }
@@ -214,7 +261,9 @@ fn drop_double(disks: &Disks, returned: Option<Uuid>, id: ChunkId) -> Result<boo
     }
     let stored = |disk: &Disk| disk.with(|engine| engine.stored_ns(id)).ok().flatten();
     holders.sort_by_cached_key(|disk| (Some(disk.id()) == returned, Reverse(stored(disk))));
-    let Some((stays, others @ [_, ..])) = holders.split_first() else { return Ok(false) };
+    let Some((stays, others @ [_, ..])) = holders.split_first() else {
+        return Ok(false);
+    };
     stays.with(|engine| engine.verify(id))?;
     for other in others {
         other.with(|engine| engine.delete(id))?;

@@ -110,11 +110,18 @@ async fn reinstate(
     let mut orphans = Vec::new();
     for kept in list(node, disk).await?.chunks(ASKED_MAX) {
         let located = locate(meta, kept.iter().map(|copy| copy.id)).await?;
-        let lost = located.chunks.iter().filter(|chunk| located.holders(chunk).next().is_none());
-        let lost = lost.map(|chunk| convert::chunk_id(&chunk.chunk_id)).collect::<Result<HashSet<_>, _>>()?;
+        let lost = located
+            .chunks
+            .iter()
+            .filter(|chunk| located.holders(chunk).next().is_none());
+        let lost = lost
+            .map(|chunk| convert::chunk_id(&chunk.chunk_id))
+            .collect::<Result<HashSet<_>, _>>()?;
         orphans.extend(kept.iter().filter(|copy| lost.contains(&copy.id)).cloned());
     }
-    let may_try = |(at, took): &(Instant, Duration)| *took < READ_USUAL || at.elapsed() >= *took * REST_FACTOR;
+    let may_try = |(at, took): &(Instant, Duration)| {
+        *took < READ_USUAL || at.elapsed() >= *took * REST_FACTOR
+    };
     orphans.retain(|copy| tried.get(&copy.id).is_none_or(may_try));
     orphans.sort_by_key(|copy| tried.get(&copy.id).copied());
     let mut in_vain = Duration::ZERO;
@@ -122,7 +129,8 @@ async fn reinstate(
         if in_vain >= VAIN_MAX {
             break;
         }
-        let (id, started) = (copy.id, Instant::now());
+        let id = copy.id;
+        let started = Instant::now();
         let Some(facts) = on_disk(node, disk, move |engine| engine.reinstate(&copy)).await? else {
             let took = started.elapsed();
             tried.insert(id, (Instant::now(), took));
@@ -132,7 +140,11 @@ async fn reinstate(
         crash::point(Point::CopyReinstated);
         tracing::warn!(chunk = %id, "a copy in quarantine is whole now, and counts again");
         tried.remove(&id);
-        node.changes.added(Held { id, file_id: facts.file_id, length: facts.length });
+        node.changes.added(Held {
+            id,
+            file_id: facts.file_id,
+            length: facts.length,
+        });
         node.changes.wake();
     }
     Ok(())
@@ -145,7 +157,10 @@ async fn empty(
     limits: Limits,
     stay: &mut HashSet<ChunkId>,
 ) -> Result<(), RpcError> {
-    let excess = next_round(superfluous(list(node, disk).await?, limits, SystemTime::now()), stay);
+    let excess = next_round(
+        superfluous(list(node, disk).await?, limits, SystemTime::now()),
+        stay,
+    );
     if excess.is_empty() {
         return Ok(());
     }
@@ -156,8 +171,12 @@ async fn empty(
         .run(move || {
             for copy in excess.iter().filter(|copy| !needed.contains(&copy.id)) {
                 match holder.with(|engine| engine.remove_quarantined(copy)) {
-                    Ok(()) => tracing::info!(chunk = %copy.id, "a bad copy has left the quarantine"),
-                    Err(error) => tracing::warn!(chunk = %copy.id, %error, "a bad copy stays in quarantine"),
+                    Ok(()) => {
+                        tracing::info!(chunk = %copy.id, "a bad copy has left the quarantine")
+                    }
+                    Err(error) => {
+                        tracing::warn!(chunk = %copy.id, %error, "a bad copy stays in quarantine")
+                    }
                 }
             }
         })
@@ -181,7 +200,9 @@ fn superfluous(kept: Vec<SetAside>, limits: Limits, now: SystemTime) -> Vec<SetA
     let mut bytes: u64 = kept.iter().map(|copy| copy.bytes).sum();
     let mut excess = Vec::new();
     for copy in kept {
-        let is_old = now.duration_since(copy.at).is_ok_and(|age| age >= limits.keep);
+        let is_old = now
+            .duration_since(copy.at)
+            .is_ok_and(|age| age >= limits.keep);
         if is_old || bytes > limits.bytes {
             bytes -= copy.bytes;
             excess.push(copy);
@@ -204,34 +225,56 @@ impl Located {
 }
 
 /// Asks metadata which nodes have the chunks.
-async fn locate(meta: &MetaClient, ids: impl Iterator<Item = ChunkId>) -> Result<Located, RpcError> {
-    let request = v1::GetChunkLocationsRequest { chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect() };
+async fn locate(
+    meta: &MetaClient,
+    ids: impl Iterator<Item = ChunkId>,
+) -> Result<Located, RpcError> {
+    let request = v1::GetChunkLocationsRequest {
+        chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
+    };
     let answer = meta
         .call(ASK_FOR, |mut client| {
             let request = request.clone();
             async move { client.get_chunk_locations(request).await }
         })
         .await?;
-    let nodes = answer.nodes.into_iter().map(NodeAddress::try_from).collect::<Result<Vec<_>, _>>()?;
+    let nodes = answer
+        .nodes
+        .into_iter()
+        .map(NodeAddress::try_from)
+        .collect::<Result<Vec<_>, _>>()?;
     let is_live = |node: &NodeAddress| matches!(node.state, NodeState::Alive | NodeState::Draining);
     Ok(Located {
         chunks: answer.chunks,
-        live: nodes.into_iter().filter(is_live).map(|node| (node.id.0, node)).collect(),
+        live: nodes
+            .into_iter()
+            .filter(is_live)
+            .map(|node| (node.id.0, node))
+            .collect(),
     })
 }
 
 /// Returns the chunks that something references and of which no good copy is found. The record is no proof, because the
 /// other copies may be bad as well without anyone having noticed. So their nodes are asked to read them in full now,
 /// until one is good.
-async fn needed(node: &Node, meta: &MetaClient, ids: Vec<ChunkId>) -> Result<HashSet<ChunkId>, RpcError> {
+async fn needed(
+    node: &Node,
+    meta: &MetaClient,
+    ids: Vec<ChunkId>,
+) -> Result<HashSet<ChunkId>, RpcError> {
     let cluster = node.member()?.cluster;
     let located = locate(meta, ids.into_iter()).await?;
     let mut needed = HashSet::new();
     for chunk in &located.chunks {
         let mut good = false;
         for holder in located.holders(chunk) {
-            let (chunk_id, cluster_id) = (chunk.chunk_id.clone(), id_bytes(cluster.as_bytes()));
-            let ask = v1::VerifyChunkRequest { chunk_id, cluster_id, node_id: holder.id.0 };
+            let chunk_id = chunk.chunk_id.clone();
+            let cluster_id = id_bytes(cluster.as_bytes());
+            let ask = v1::VerifyChunkRequest {
+                chunk_id,
+                cluster_id,
+                node_id: holder.id.0,
+            };
             good = is_whole(node, &holder.address, ask, &chunk.sha256).await;
             if good {
                 break;
@@ -246,7 +289,11 @@ async fn needed(node: &Node, meta: &MetaClient, ids: Vec<ChunkId>) -> Result<Has
 
 /// Asks a node to read its copy in full, and returns whether the copy is whole.
 async fn is_whole(node: &Node, address: &str, ask: v1::VerifyChunkRequest, sha256: &[u8]) -> bool {
-    let Ok(channel) = node.peers.get(address) else { return false };
+    let Ok(channel) = node.peers.get(address) else {
+        return false;
+    };
     let mut client = StorageServiceClient::new(channel);
-    within(ASK_FOR, client.verify_chunk(ask)).await.is_ok_and(|copy| copy.sha256 == *sha256)
+    within(ASK_FOR, client.verify_chunk(ask))
+        .await
+        .is_ok_and(|copy| copy.sha256 == *sha256)
 }

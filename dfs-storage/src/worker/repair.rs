@@ -87,7 +87,10 @@ impl Queue {
     /// ones.
     fn push(&mut self, job: Job) {
         if self.known.contains(&job.id) {
-            let waits = self.waiting[0].iter().position(|other| other.id == job.id).filter(|_| job.urgent);
+            let waits = self.waiting[0]
+                .iter()
+                .position(|other| other.id == job.id)
+                .filter(|_| job.urgent);
             if waits.and_then(|at| self.waiting[0].remove(at)).is_some() {
                 self.waiting[1].push_back(job);
             }
@@ -101,7 +104,8 @@ impl Queue {
     fn give_up(&mut self, target: NodeId) -> Vec<Job> {
         let mut given_up = Vec::new();
         for waiting in &mut self.waiting {
-            let (gone, others): (Vec<_>, Vec<_>) = waiting.drain(..).partition(|job| job.target == target);
+            let (gone, others): (Vec<_>, Vec<_>) =
+                waiting.drain(..).partition(|job| job.target == target);
             waiting.extend(others);
             given_up.extend(gone);
         }
@@ -116,9 +120,12 @@ impl Queue {
         let room = self.streams.max(1) * STREAM_PARTS;
         let fits = |used: u32, job: &Job, room: u32| used == 0 || used + job.parts() <= room;
         let kind = [1, 0].into_iter().find(|kind| {
-            let (sending, storing) = (self.sending[*kind], self.storing[*kind]);
+            let sending = self.sending[*kind];
+            let storing = self.storing[*kind];
             let job = self.waiting[*kind].front();
-            job.is_some_and(|job| fits(sending, job, room) && fits(sending + storing, job, room * JOBS_PER_STREAM))
+            job.is_some_and(|job| {
+                fits(sending, job, room) && fits(sending + storing, job, room * JOBS_PER_STREAM)
+            })
         })?;
         let job = self.waiting[kind].pop_front()?;
         self.sending[kind] += job.parts();
@@ -133,7 +140,11 @@ impl Queue {
     }
 
     fn done(&mut self, job: &Job, is_storing: bool) {
-        let jobs = if is_storing { &mut self.storing } else { &mut self.sending };
+        let jobs = if is_storing {
+            &mut self.storing
+        } else {
+            &mut self.sending
+        };
         jobs[usize::from(job.urgent)] -= job.parts();
         self.known.remove(&job.id);
     }
@@ -186,7 +197,10 @@ impl Running {
     fn arrived(&self, bytes: u32) {
         let before = self.arrived.swap(bytes, Ordering::Relaxed);
         let total = &self.repairs.node.counters.arrived_bytes;
-        total.fetch_add(u64::from(bytes).wrapping_sub(before.into()), Ordering::Relaxed);
+        total.fetch_add(
+            u64::from(bytes).wrapping_sub(before.into()),
+            Ordering::Relaxed,
+        );
     }
 
     /// Allows the next job to send while the target of this one waits for its disk.
@@ -200,7 +214,9 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.arrived(0);
-        self.repairs.queue().done(&self.job, self.is_storing.load(Ordering::Relaxed));
+        self.repairs
+            .queue()
+            .done(&self.job, self.is_storing.load(Ordering::Relaxed));
         if !self.repairs.node.stop.is_cancelled() {
             self.repairs.start_more();
         }
@@ -212,8 +228,15 @@ impl Repairs {
     #[must_use]
     pub fn new(node: Arc<Node>, streams_max: u32) -> Self {
         let streams_max = streams_max.max(1);
-        let queue = Queue { streams: STREAMS_DEFAULT.min(streams_max), ..Queue::default() };
-        Self { node, streams_max, queue: Arc::new(Mutex::new(queue)) }
+        let queue = Queue {
+            streams: STREAMS_DEFAULT.min(streams_max),
+            ..Queue::default()
+        };
+        Self {
+            node,
+            streams_max,
+            queue: Arc::new(Mutex::new(queue)),
+        }
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -230,7 +253,9 @@ impl Repairs {
         for wire in jobs {
             match Job::parse(wire) {
                 Ok(job) => queue.push(job),
-                Err(error) => tracing::warn!(job = wire.job_id, %error, "metadata sent a malformed repair job"),
+                Err(error) => {
+                    tracing::warn!(job = wire.job_id, %error, "metadata sent a malformed repair job")
+                }
             }
         }
         drop(queue);
@@ -239,10 +264,17 @@ impl Repairs {
 
     fn start_more(&self) {
         loop {
-            let Some(job) = self.queue().next() else { return };
-            let running =
-                Running { repairs: self.clone(), job, is_storing: AtomicBool::new(false), arrived: AtomicU32::new(0) };
-            self.node.spawn_until_stop(async move { running.repairs.execute(&running).await });
+            let Some(job) = self.queue().next() else {
+                return;
+            };
+            let running = Running {
+                repairs: self.clone(),
+                job,
+                is_storing: AtomicBool::new(false),
+                arrived: AtomicU32::new(0),
+            };
+            self.node
+                .spawn_until_stop(async move { running.repairs.execute(&running).await });
         }
     }
 
@@ -258,7 +290,9 @@ impl Repairs {
                 // Each of these jobs would occupy a stream while it tries to reach a host that is gone. Metadata finds
                 // other targets for them.
                 let given_up = self.queue().give_up(job.target);
-                given_up.iter().for_each(|job| self.report(job, Some(error)));
+                given_up
+                    .iter()
+                    .for_each(|job| self.report(job, Some(error)));
             }
         } else {
             crash::point(Point::RepairCopied);
@@ -289,7 +323,10 @@ impl Repairs {
             .inspect_err(|error| self.node.note_bad_copy(id, error))?;
         let facts = chunk.facts().clone();
         if facts.sha256 != job.sha256 {
-            let error = RpcError::new(ErrorCode::Corrupt, format!("the copy of chunk {id} here has another SHA-256"));
+            let error = RpcError::new(
+                ErrorCode::Corrupt,
+                format!("the copy of chunk {id} here has another SHA-256"),
+            );
             self.node.note_bad_copy(id, &error);
             return Err(error);
         }
@@ -297,7 +334,10 @@ impl Repairs {
         let channel = self.node.peers.get(&job.address)?;
         let (queue, batches) = mpsc::channel(READ_AHEAD);
         let header = header(&facts, member.cluster.as_bytes(), job.target);
-        let rule = StallRule { patience: self.node.limits.stall, contended: None };
+        let rule = StallRule {
+            patience: self.node.limits.stall,
+            contended: None,
+        };
         let read = async {
             let read = self.read(chunk, &queue).await;
             // If reading failed, this ends the copy, and the target knows that bytes are missing.
@@ -327,27 +367,49 @@ impl Repairs {
 
     /// Reads the chunk piece by piece and checks every block, so that a bad copy is never spread and is known to be
     /// ours.
-    async fn read(&self, chunk: Arc<dyn StoredChunk>, queue: &mpsc::Sender<Vec<Bytes>>) -> Result<(), RpcError> {
+    async fn read(
+        &self,
+        chunk: Arc<dyn StoredChunk>,
+        queue: &mpsc::Sender<Vec<Bytes>>,
+    ) -> Result<(), RpcError> {
         let length = chunk.facts().length;
-        let (mut offset, stream) = (0, Arc::new(()));
+        let mut offset = 0;
+        let stream = Arc::new(());
         while offset < length {
             let part = (length - offset).min(MESSAGE_BYTES as u32);
-            let mut buffer = self.node.buffers.take(part as usize, Held { grant: None, stream: stream.clone() });
+            let mut buffer = self.node.buffers.take(
+                part as usize,
+                Held {
+                    grant: None,
+                    stream: stream.clone(),
+                },
+            );
             let source = chunk.clone();
             let filled = self.node.on_disk(move |_| {
                 source.read_at(buffer.as_mut_slice(), offset)?;
                 let facts = source.facts();
                 facts
                     .check_blocks(offset, buffer.as_ref())
-                    .map_err(|mismatch| EngineError::Corrupt { id: facts.id, reason: mismatch.to_string() })?;
+                    .map_err(|mismatch| EngineError::Corrupt {
+                        id: facts.id,
+                        reason: mismatch.to_string(),
+                    })?;
                 Ok(buffer)
             });
-            let buffer = filled.await.inspect_err(|error| self.node.note_bad_copy(chunk.facts().id, error))?;
+            let buffer = filled
+                .await
+                .inspect_err(|error| self.node.note_bad_copy(chunk.facts().id, error))?;
             if queue.send(vec![buffer.freeze()]).await.is_err() {
                 return Ok(()); // the target has refused the copy, and its answer says why
             }
-            self.node.counters.bytes_read.fetch_add(part.into(), Ordering::Relaxed);
-            self.node.counters.repair_bytes.fetch_add(part.into(), Ordering::Relaxed);
+            self.node
+                .counters
+                .bytes_read
+                .fetch_add(part.into(), Ordering::Relaxed);
+            self.node
+                .counters
+                .repair_bytes
+                .fetch_add(part.into(), Ordering::Relaxed);
             offset += part;
         }
         Ok(())
@@ -392,37 +454,81 @@ mod tests {
 
     #[test]
     fn small_chunks_share_a_stream_and_urgent_ones_have_their_own() {
-        let mut queue = Queue { streams: 2, ..Queue::default() };
+        let mut queue = Queue {
+            streams: 2,
+            ..Queue::default()
+        };
         (0..3).for_each(|id| queue.push(job(id, 4 << 20, false)));
         queue.push(job(0, 4 << 20, false));
         queue.push(job(50, 64 << 20, true));
         let mut running = start_all(&mut queue);
-        assert_eq!(running.iter().map(|job| job.id).collect::<Vec<_>>(), [50, 0, 1]);
+        assert_eq!(
+            running.iter().map(|job| job.id).collect::<Vec<_>>(),
+            [50, 0, 1]
+        );
         (100..200).for_each(|id| queue.push(job(id, 4096, false)));
-        assert!(queue.next().is_none(), "the third large one is next, and does not fit");
+        assert!(
+            queue.next().is_none(),
+            "the third large one is next, and does not fit"
+        );
         queue.done(&running.remove(1), false);
         queue.done(&running.remove(1), false);
-        assert_eq!(start_all(&mut queue).len(), 1 + 16, "a large one and a stream of small ones");
+        assert_eq!(
+            start_all(&mut queue).len(),
+            1 + 16,
+            "a large one and a stream of small ones"
+        );
     }
 
     #[test]
     fn what_becomes_urgent_overtakes_and_what_goes_to_a_lost_node_is_given_up() {
-        let mut queue = Queue { streams: 1, ..Queue::default() };
-        (0..4).for_each(|id| queue.push(Job { target: NodeId(id as u32 % 2), ..job(id, 4 << 20, false) }));
+        let mut queue = Queue {
+            streams: 1,
+            ..Queue::default()
+        };
+        (0..4).for_each(|id| {
+            queue.push(Job {
+                target: NodeId(id as u32 % 2),
+                ..job(id, 4 << 20, false)
+            })
+        });
         let running = start_all(&mut queue);
         assert_eq!(running.len(), 1);
         queue.push(job(0, 4 << 20, true));
         assert!(queue.next().is_none(), "it is in work already");
-        queue.push(Job { target: NodeId(1), ..job(3, 4 << 20, true) });
-        assert_eq!(queue.next().map(|job| (job.id, job.urgent)), Some((3, true)));
-        assert_eq!(queue.give_up(NodeId(1)).iter().map(|job| job.id).collect::<Vec<_>>(), [1]);
+        queue.push(Job {
+            target: NodeId(1),
+            ..job(3, 4 << 20, true)
+        });
+        assert_eq!(
+            queue.next().map(|job| (job.id, job.urgent)),
+            Some((3, true))
+        );
+        assert_eq!(
+            queue
+                .give_up(NodeId(1))
+                .iter()
+                .map(|job| job.id)
+                .collect::<Vec<_>>(),
+            [1]
+        );
         queue.push(job(1, 4 << 20, false));
-        assert_eq!(queue.waiting[0].iter().map(|job| job.id).collect::<Vec<_>>(), [2, 1], "it may come again");
+        assert_eq!(
+            queue.waiting[0]
+                .iter()
+                .map(|job| job.id)
+                .collect::<Vec<_>>(),
+            [2, 1],
+            "it may come again"
+        );
     }
 
     #[test]
     fn the_next_is_sent_while_targets_wait_for_their_disks() {
-        let mut queue = Queue { streams: 2, ..Queue::default() };
+        let mut queue = Queue {
+            streams: 2,
+            ..Queue::default()
+        };
         (0..12).for_each(|id| queue.push(job(id, 4 << 20, false)));
         let mut arrived = Vec::new();
         for _ in 1..JOBS_PER_STREAM {
@@ -443,7 +549,10 @@ mod tests {
 
     #[test]
     fn the_number_of_streams_changes_while_jobs_run() {
-        let mut queue = Queue { streams: 4, ..Queue::default() };
+        let mut queue = Queue {
+            streams: 4,
+            ..Queue::default()
+        };
         (0..8).for_each(|id| queue.push(job(id, 4 << 20, false)));
         let mut running = start_all(&mut queue);
         assert_eq!(running.len(), 4);

@@ -34,7 +34,8 @@ proptest! {
     ) {
         let tmp = tempfile::tempdir().expect("tmp");
         let engine = open(tmp.path());
-        let (data, id) = (content(length, 1), chunk_id(1));
+        let data = content(length, 1);
+let id = chunk_id(1);
         let mut writer = engine.begin(facts(id, &data)).expect("begins");
         let mut rest = data.clone();
         let mut pieces = vec![];
@@ -64,7 +65,8 @@ proptest! {
     ) {
         let tmp = tempfile::tempdir().expect("tmp");
         let engine = open(tmp.path());
-        let (data, id) = (content(length, 2), chunk_id(2));
+        let data = content(length, 2);
+let id = chunk_id(2);
         store(&engine, id, &data).expect("stores");
         let path = chunk_file(tmp.path(), id);
         let size = fs::metadata(&path).expect("stat").len() as usize;
@@ -94,7 +96,8 @@ proptest! {
 fn bad_bytes_never_become_visible() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
-    let (data, id) = (content(200_000, 3), chunk_id(3));
+    let data = content(200_000, 3);
+    let id = chunk_id(3);
     let mut bad = data.to_vec();
     bad[70_000] ^= 1;
     let mut writer = engine.begin(facts(id, &data)).expect("begins");
@@ -103,7 +106,10 @@ fn bad_bytes_never_become_visible() {
     drop(writer);
     for length in [199_999, 200_001] {
         let mut writer = engine.begin(facts(id, &data)).expect("begins");
-        let error = writer.append(&[content(length, 3)]).and_then(|()| writer.finish()).expect_err("length");
+        let error = writer
+            .append(&[content(length, 3)])
+            .and_then(|()| writer.finish())
+            .expect_err("length");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     assert!(!engine.contains(id).expect("asks"));
@@ -115,10 +121,17 @@ fn bad_bytes_never_become_visible() {
 fn the_same_chunk_twice_is_one_and_another_content_is_refused() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
-    let (data, id) = (content(100_000, 4), chunk_id(4));
+    let data = content(100_000, 4);
+    let id = chunk_id(4);
     assert_eq!(store(&engine, id, &data).expect("stores"), Finished::New);
-    assert_eq!(store(&engine, id, &data).expect("stores"), Finished::AlreadyThere);
-    assert!(matches!(store(&engine, id, &content(100_000, 5)), Err(EngineError::Conflict(_))));
+    assert_eq!(
+        store(&engine, id, &data).expect("stores"),
+        Finished::AlreadyThere
+    );
+    assert!(matches!(
+        store(&engine, id, &content(100_000, 5)),
+        Err(EngineError::Conflict(_))
+    ));
     assert_eq!(engine.usage().expect("usage").chunks, 1);
     assert!(engine.verify(id).is_ok());
     assert!(engine.delete(id).expect("deletes"));
@@ -137,15 +150,23 @@ fn leftovers_of_a_crash_are_dropped_and_the_rest_is_counted() {
     }
     let usage = engine.usage().expect("usage");
     // As after a crash: a half-written file that was never cleaned up.
-    let mut writer = engine.begin(facts(chunk_id(99), &content(5000, 99))).expect("begins");
-    writer.append(&[content(5000, 99).slice(..2000)]).expect("appends");
+    let mut writer = engine
+        .begin(facts(chunk_id(99), &content(5000, 99)))
+        .expect("begins");
+    writer
+        .append(&[content(5000, 99).slice(..2000)])
+        .expect("appends");
     std::mem::forget(writer);
     assert_eq!(tmp_files(tmp.path()), 1);
     drop(engine);
     // Foreign files are left alone and not counted.
     let leaf = chunk_file(tmp.path(), chunk_id(0));
     fs::write(leaf.with_file_name("notes.txt"), b"x").expect("write");
-    fs::write(leaf.with_file_name(format!("{}.chunk", "0".repeat(64))), b"x").expect("write");
+    fs::write(
+        leaf.with_file_name(format!("{}.chunk", "0".repeat(64))),
+        b"x",
+    )
+    .expect("write");
     let engine = open(tmp.path());
     assert_eq!(tmp_files(tmp.path()), 0);
     let again = engine.usage().expect("usage");
@@ -161,18 +182,32 @@ fn a_leftover_that_cannot_be_removed_does_not_matter() {
     let tmp = tempfile::tempdir().expect("tmp");
     drop(open(tmp.path()));
     let [source, left] = ["source", "tmp/left"].map(|name| tmp.path().join(name));
-    [&source, &left].into_iter().for_each(|path| fs::write(path, b"x").expect("write"));
-    let mounted = Command::new("mount").arg("--bind").args([&source, &left]).output();
+    [&source, &left]
+        .into_iter()
+        .for_each(|path| fs::write(path, b"x").expect("write"));
+    let mounted = Command::new("mount")
+        .arg("--bind")
+        .args([&source, &left])
+        .output();
     if !mounted.is_ok_and(|output| output.status.success()) {
         eprintln!("skipped: cannot mount a file here");
         return;
     }
     let removed = fs::remove_file(&left);
     let opened = DiskEngine::open(tmp.path(), None, Some(0), 1);
-    assert!(Command::new("umount").arg(&left).status().expect("umount runs").success());
+    assert!(
+        Command::new("umount")
+            .arg(&left)
+            .status()
+            .expect("umount runs")
+            .success()
+    );
     removed.expect_err("a mount point is busy");
     let engine = opened.expect("opens");
-    assert_eq!(store(&engine, chunk_id(1), &content(1000, 1)).expect("stores"), Finished::New);
+    assert_eq!(
+        store(&engine, chunk_id(1), &content(1000, 1)).expect("stores"),
+        Finished::New
+    );
 }
 
 #[test]
@@ -183,7 +218,10 @@ fn a_chunk_under_another_name_is_corrupt() {
     let target = chunk_file(tmp.path(), chunk_id(2));
     fs::create_dir_all(target.parent().expect("has one")).expect("mkdir");
     fs::rename(chunk_file(tmp.path(), chunk_id(1)), target).expect("rename");
-    assert!(matches!(engine.open(chunk_id(2)), Err(EngineError::Corrupt { .. })));
+    assert!(matches!(
+        engine.open(chunk_id(2)),
+        Err(EngineError::Corrupt { .. })
+    ));
 }
 
 #[test]
@@ -203,7 +241,8 @@ fn pages_list_everything_once_in_order() {
     ids.sort_unstable();
     ids.dedup();
     for limit in [1, 7, 250, 1000] {
-        let (mut found, mut after) = (vec![], None);
+        let mut found = vec![];
+        let mut after = None;
         loop {
             let page = engine.list(after, limit).expect("lists");
             assert!(page.chunks.len() <= limit);
@@ -233,7 +272,10 @@ fn capacity_is_a_limit_before_the_first_byte() {
 #[test]
 fn a_full_disk_is_no_space_and_leaves_nothing() {
     let tmp = tempfile::tempdir().expect("tmp");
-    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=2m", "dfs-test"]).arg(tmp.path()).output();
+    let mounted = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=2m", "dfs-test"])
+        .arg(tmp.path())
+        .output();
     if !mounted.is_ok_and(|output| output.status.success()) {
         eprintln!("skipped: cannot mount a tmpfs here");
         return;
@@ -241,16 +283,29 @@ fn a_full_disk_is_no_space_and_leaves_nothing() {
     let result = std::panic::catch_unwind(|| {
         let engine = open(tmp.path());
         // Another program fills the disk after the engine has reserved the space.
-        let mut writer = engine.begin(facts(chunk_id(1), &content(1 << 20, 1))).expect("begins");
+        let mut writer = engine
+            .begin(facts(chunk_id(1), &content(1 << 20, 1)))
+            .expect("begins");
         fs::write(tmp.path().join("other"), vec![1; 1800 << 10]).expect("fill");
-        let error = writer.append(&[content(1 << 20, 1)]).and_then(|()| writer.finish()).expect_err("full");
+        let error = writer
+            .append(&[content(1 << 20, 1)])
+            .and_then(|()| writer.finish())
+            .expect_err("full");
         assert_eq!(error.code(), ErrorCode::NoSpace);
         assert_eq!(tmp_files(tmp.path()), 0);
-        assert_eq!(store(&engine, chunk_id(2), &content(1 << 20, 2)).expect_err("full").code(), ErrorCode::NoSpace);
+        assert_eq!(
+            store(&engine, chunk_id(2), &content(1 << 20, 2))
+                .expect_err("full")
+                .code(),
+            ErrorCode::NoSpace
+        );
         fs::remove_file(tmp.path().join("other")).expect("remove");
         store(&engine, chunk_id(1), &content(1 << 20, 1)).expect("fits again");
     });
-    let unmounted = Command::new("umount").arg(tmp.path()).status().expect("umount runs");
+    let unmounted = Command::new("umount")
+        .arg(tmp.path())
+        .status()
+        .expect("umount runs");
     assert!(unmounted.success());
     if let Err(panic) = result {
         std::panic::resume_unwind(panic);
@@ -266,21 +321,38 @@ fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
         store(&engine, chunk_id(n), &data).expect("stores");
     }
     let flip = |n: u64| {
-        let file =
-            fs::OpenOptions::new().read(true).write(true).open(chunk_file(tmp.path(), chunk_id(n))).expect("open");
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(chunk_file(tmp.path(), chunk_id(n)))
+            .expect("open");
         let mut byte = [0];
         file.read_exact_at(&mut byte, 200_000).expect("read");
         file.write_all_at(&[byte[0] ^ 1], 200_000).expect("write");
     };
-    assert_eq!(engine.judge(chunk_id(1), false).expect("reads"), Judged::Whole(facts(chunk_id(1), &data)));
-    assert_eq!(engine.judge(chunk_id(9), false).expect("looks"), Judged::Missing);
+    assert_eq!(
+        engine.judge(chunk_id(1), false).expect("reads"),
+        Judged::Whole(facts(chunk_id(1), &data))
+    );
+    assert_eq!(
+        engine.judge(chunk_id(9), false).expect("looks"),
+        Judged::Missing
+    );
     let opened = engine.open(chunk_id(2)).expect("opens");
     flip(2);
-    assert!(matches!(engine.judge(chunk_id(2), false), Ok(Judged::SetAside { reason }) if reason.contains("block")));
-    assert!(matches!(engine.open(chunk_id(2)), Err(EngineError::Missing(_))), "nobody gets it from the cache");
+    assert!(
+        matches!(engine.judge(chunk_id(2), false), Ok(Judged::SetAside { reason }) if reason.contains("block"))
+    );
+    assert!(
+        matches!(engine.open(chunk_id(2)), Err(EngineError::Missing(_))),
+        "nobody gets it from the cache"
+    );
     drop(opened);
     assert_eq!((engine.counts().0, engine.quarantine_size().0), (2, 1));
-    assert_eq!(store(&engine, chunk_id(2), &data).expect("stores"), Finished::New);
+    assert_eq!(
+        store(&engine, chunk_id(2), &data).expect("stores"),
+        Finished::New
+    );
     // An invalid footer is found when a good copy arrives. The bad copy is kept here too.
     fs::OpenOptions::new()
         .write(true)
@@ -288,30 +360,62 @@ fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
         .expect("open")
         .set_len(1000)
         .expect("cut");
-    assert_eq!(store(&engine, chunk_id(3), &data).expect("stores"), Finished::New);
-    let kept: Vec<ChunkId> = engine.quarantined().expect("lists").into_iter().map(|copy| copy.id).collect();
+    assert_eq!(
+        store(&engine, chunk_id(3), &data).expect("stores"),
+        Finished::New
+    );
+    let kept: Vec<ChunkId> = engine
+        .quarantined()
+        .expect("lists")
+        .into_iter()
+        .map(|copy| copy.id)
+        .collect();
     assert_eq!(kept.len(), 2);
     assert!(kept.contains(&chunk_id(2)) && kept.contains(&chunk_id(3)));
     // A bad copy that cannot be set aside does not count either, and a good one replaces it.
-    let (quarantine, elsewhere) = (tmp.path().join("quarantine"), tmp.path().join("elsewhere"));
+    let quarantine = tmp.path().join("quarantine");
+    let elsewhere = tmp.path().join("elsewhere");
     fs::rename(&quarantine, &elsewhere).expect("rename");
     fs::write(&quarantine, "no directory").expect("write");
     flip(1);
-    assert!(matches!(engine.judge(chunk_id(1), false), Ok(Judged::Stays { reason }) if reason.contains("set aside")));
-    assert_eq!(store(&engine, chunk_id(1), &data).expect("stores"), Finished::New);
-    assert_eq!(engine.judge(chunk_id(1), false).expect("reads"), Judged::Whole(facts(chunk_id(1), &data)));
-    assert_eq!(store(&engine, chunk_id(1), &data).expect("stores"), Finished::AlreadyThere);
+    assert!(
+        matches!(engine.judge(chunk_id(1), false), Ok(Judged::Stays { reason }) if reason.contains("set aside"))
+    );
+    assert_eq!(
+        store(&engine, chunk_id(1), &data).expect("stores"),
+        Finished::New
+    );
+    assert_eq!(
+        engine.judge(chunk_id(1), false).expect("reads"),
+        Judged::Whole(facts(chunk_id(1), &data))
+    );
+    assert_eq!(
+        store(&engine, chunk_id(1), &data).expect("stores"),
+        Finished::AlreadyThere
+    );
     assert_eq!(engine.counts().0, 3);
     // A quarantine directory that someone has removed is created again.
     fs::remove_file(&quarantine).expect("remove");
     flip(1);
-    assert!(matches!(engine.judge(chunk_id(1), false), Ok(Judged::SetAside { .. })));
-    let kept = quarantine.read_dir().expect("is there").next().expect("one").expect("reads");
+    assert!(matches!(
+        engine.judge(chunk_id(1), false),
+        Ok(Judged::SetAside { .. })
+    ));
+    let kept = quarantine
+        .read_dir()
+        .expect("is there")
+        .next()
+        .expect("one")
+        .expect("reads");
     fs::rename(kept.path(), elsewhere.join(kept.file_name())).expect("rename");
     fs::remove_dir(&quarantine).expect("remove");
     fs::rename(&elsewhere, &quarantine).expect("rename");
     drop(engine);
     let engine = open(tmp.path());
-    assert_eq!((engine.counts().0, engine.quarantine_size().0), (2, 3), "counted at the start");
+    assert_eq!(
+        (engine.counts().0, engine.quarantine_size().0),
+        (2, 3),
+        "counted at the start"
+    );
     assert_eq!(engine.ids(None, 2).expect("lists").len(), 2);
 }

@@ -7,7 +7,10 @@ use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     transport,
-    v1::{self, metadata_service_server::MetadataService, metadata_service_server::MetadataServiceServer},
+    v1::{
+        self, metadata_service_server::MetadataService,
+        metadata_service_server::MetadataServiceServer,
+    },
 };
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
@@ -45,14 +48,19 @@ pub(crate) struct FakeMeta {
 impl State {
     /// Whether a heartbeat has reported that a bad copy of this chunk was set aside.
     pub(crate) fn was_told_of(&self, id: &[u8]) -> bool {
-        self.heartbeats.iter().flat_map(|beat| &beat.quarantined).any(|copy| copy.chunk_id == *id)
+        self.heartbeats
+            .iter()
+            .flat_map(|beat| &beat.quarantined)
+            .any(|copy| copy.chunk_id == *id)
     }
 }
 
 impl FakeMeta {
     pub(crate) async fn start() -> (Self, SocketAddr) {
         let meta = Self::default();
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("bind");
         let address = listener.local_addr().expect("address");
         let server = transport::server().add_service(MetadataServiceServer::new(meta.clone()));
         tokio::spawn(server.serve_with_incoming(transport::incoming(listener)));

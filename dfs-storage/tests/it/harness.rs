@@ -74,8 +74,19 @@ pub(crate) fn facts(id: ChunkId, data: &[u8]) -> ChunkFacts {
 }
 
 pub(crate) fn config(dir: &Path, id: u32, meta: &str, more: &[&str]) -> Config {
-    let (dir, name) = (dir.to_str().expect("UTF-8"), format!("storage-{id}"));
-    let base = ["dfs-storage", "--data-dir", dir, "--meta", meta, "--name", &name, "--listen", "127.0.0.1:0"];
+    let dir = dir.to_str().expect("UTF-8");
+    let name = format!("storage-{id}");
+    let base = [
+        "dfs-storage",
+        "--data-dir",
+        dir,
+        "--meta",
+        meta,
+        "--name",
+        &name,
+        "--listen",
+        "127.0.0.1:0",
+    ];
     Config::parse_from(base.iter().copied().chain(more.iter().copied()))
 }
 
@@ -84,9 +95,17 @@ impl TestNode {
     pub(crate) async fn start(id: u32, more: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("tmp");
         let mut data_dir = DataDir::open(dir.path(), "x").expect("fresh");
-        data_dir.join(Membership { cluster: CLUSTER, node: NodeId(id), epoch: 0 }).expect("stamp");
+        data_dir
+            .join(Membership {
+                cluster: CLUSTER,
+                node: NodeId(id),
+                epoch: 0,
+            })
+            .expect("stamp");
         drop(data_dir);
-        let server = Server::start(&config(dir.path(), id, NOWHERE, more)).await.expect("starts");
+        let server = Server::start(&config(dir.path(), id, NOWHERE, more))
+            .await
+            .expect("starts");
         Self { id, server, dir }
     }
 
@@ -95,7 +114,10 @@ impl TestNode {
     }
 
     pub(crate) fn forward(&self) -> ForwardTo {
-        ForwardTo { node_id: self.id, address: self.address().to_string() }
+        ForwardTo {
+            node_id: self.id,
+            address: self.address().to_string(),
+        }
     }
 
     pub(crate) fn file(&self, id: ChunkId) -> PathBuf {
@@ -111,15 +133,25 @@ impl TestNode {
     }
 
     pub(crate) fn tmp_files(&self) -> usize {
-        std::fs::read_dir(self.dir.path().join("tmp")).expect("list").count()
+        std::fs::read_dir(self.dir.path().join("tmp"))
+            .expect("list")
+            .count()
     }
 
     /// Number of bad copies in quarantine.
     pub(crate) fn quarantined(&self) -> usize {
-        std::fs::read_dir(self.dir.path().join("quarantine")).expect("list").count()
+        std::fs::read_dir(self.dir.path().join("quarantine"))
+            .expect("list")
+            .count()
     }
 
-    pub(crate) fn header(&self, id: ChunkId, data: &[u8], forward: &[ForwardTo], quorum: u32) -> PutChunkHeader {
+    pub(crate) fn header(
+        &self,
+        id: ChunkId,
+        data: &[u8],
+        forward: &[ForwardTo],
+        quorum: u32,
+    ) -> PutChunkHeader {
         let facts = facts(id, data);
         PutChunkHeader {
             cluster_id: id_bytes(CLUSTER.as_bytes()),
@@ -142,7 +174,12 @@ impl TestNode {
         forward: &[ForwardTo],
         quorum: u32,
     ) -> Result<PutChunkResponse, RpcError> {
-        put_raw(self.channel(), &self.header(id, data, forward, quorum), data.clone()).await
+        put_raw(
+            self.channel(),
+            &self.header(id, data, forward, quorum),
+            data.clone(),
+        )
+        .await
     }
 
     pub(crate) async fn get(
@@ -168,7 +205,10 @@ impl TestNode {
 
 pub(crate) fn chunk_file(dir: &Path, id: ChunkId) -> PathBuf {
     let hex = id.to_string();
-    dir.join("chunks").join(&hex[..2]).join(format!("0{}", &hex[2..3])).join(format!("{hex}.chunk"))
+    dir.join("chunks")
+        .join(&hex[..2])
+        .join(format!("0{}", &hex[2..3]))
+        .join(format!("{hex}.chunk"))
 }
 
 pub(crate) async fn put_raw(
@@ -176,17 +216,24 @@ pub(crate) async fn put_raw(
     header: &PutChunkHeader,
     data: Bytes,
 ) -> Result<PutChunkResponse, RpcError> {
-    let request =
-        stream::request("/dfs.v1.StorageService/PutChunk", stream::whole_body(header, data, &Traffic::default()));
+    let request = stream::request(
+        "/dfs.v1.StorageService/PutChunk",
+        stream::whole_body(header, data, &Traffic::default()),
+    );
     let body = stream::call(&mut channel, request).await?;
-    Ok(stream::read_message(&mut MessageReader::new(body)).await?.expect("an answer"))
+    Ok(stream::read_message(&mut MessageReader::new(body))
+        .await?
+        .expect("an answer"))
 }
 
 pub(crate) async fn get_raw(
     mut channel: Channel,
     request: GetChunkRequest,
 ) -> Result<(GetChunkHeader, Vec<u8>), RpcError> {
-    let request = stream::request("/dfs.v1.StorageService/GetChunk", stream::message_body(&request));
+    let request = stream::request(
+        "/dfs.v1.StorageService/GetChunk",
+        stream::message_body(&request),
+    );
     let mut reader = Reader::<GetChunkHeader>::new(stream::call(&mut channel, request).await?);
     let header = reader.header().await?;
     let mut data = Vec::new();
@@ -210,7 +257,9 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
 
 /// A peer that answers pings but does none of the work.
 pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHandle<()>) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let task = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
@@ -229,7 +278,9 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
 
 /// A peer that accepts connections but never sends anything.
 pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHandle<()>) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let task = tokio::spawn(async move {
         let mut kept = vec![];
@@ -243,5 +294,8 @@ pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHand
 /// Gives an order to a scrub, with a number above those that tests choose themselves.
 pub(crate) fn order(scrub: &Scrub, verb: ScrubVerb) {
     static LAST: AtomicU64 = AtomicU64::new(1000);
-    scrub.order(ScrubOrder { number: LAST.fetch_add(1, Ordering::Relaxed), verb });
+    scrub.order(ScrubOrder {
+        number: LAST.fetch_add(1, Ordering::Relaxed),
+        verb,
+    });
 }

@@ -24,7 +24,14 @@ use crate::{
 async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = Server::start(&config(dir.path(), 1, &address.to_string(), &["--rack", "r7"])).await.expect("starts");
+    let server = Server::start(&config(
+        dir.path(),
+        1,
+        &address.to_string(),
+        &["--rack", "r7"],
+    ))
+    .await
+    .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
     node
@@ -52,15 +59,30 @@ async fn a_fresh_node_registers_is_stamped_and_comes_back_as_itself() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let first = meta.with(|state| state.registrations[0].clone());
-    assert_eq!((first.name.as_str(), first.rack.as_str(), &first.cluster_id[..]), ("storage-1", "r7", &[][..]));
+    assert_eq!(
+        (
+            first.name.as_str(),
+            first.rack.as_str(),
+            &first.cluster_id[..]
+        ),
+        ("storage-1", "r7", &[][..])
+    );
     assert_eq!(first.address, node.address().to_string());
     let TestNode { server, dir, .. } = node;
     // The directory is in use, so a second process is refused.
-    let error = Server::start(&config(dir.path(), 1, &address.to_string(), &[])).await.expect_err("locked");
-    assert!(matches!(error, ServerError::DataDir(DataDirError::Locked { .. })), "{error}");
+    let error = Server::start(&config(dir.path(), 1, &address.to_string(), &[]))
+        .await
+        .expect_err("locked");
+    assert!(
+        matches!(error, ServerError::DataDir(DataDirError::Locked { .. })),
+        "{error}"
+    );
     server.stop().await;
     let goodbye = meta.with(|state| state.goodbyes[0]);
-    assert_eq!((goodbye.node_id, goodbye.incarnation), (1, first.incarnation));
+    assert_eq!(
+        (goodbye.node_id, goodbye.incarnation),
+        (1, first.incarnation)
+    );
     drop(server_again(&meta, address, dir.path()).await);
     let again = meta.with(|state| state.registrations.last().cloned().expect("there"));
     assert_eq!(again.node_uuid, first.node_uuid);
@@ -71,19 +93,43 @@ async fn a_fresh_node_registers_is_stamped_and_comes_back_as_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_registered_says_that_it_counts_its_chunks() {
     let (meta, address) = FakeMeta::start().await;
-    let policy = Policy { initial: Duration::from_millis(10), max: Duration::from_millis(100) };
-    let client = MetaClient::new(vec![address.to_string()], Duration::from_secs(5), policy).expect("an address");
+    let policy = Policy {
+        initial: Duration::from_millis(10),
+        max: Duration::from_millis(100),
+    };
+    let client = MetaClient::new(vec![address.to_string()], Duration::from_secs(5), policy)
+        .expect("an address");
     let uuid = Uuid::random();
-    let is_told = || meta.with(|state| state.starts.first().is_some_and(|told| told[..] == uuid.as_bytes()[..]));
+    let is_told = || {
+        meta.with(|state| {
+            state
+                .starts
+                .first()
+                .is_some_and(|told| told[..] == uuid.as_bytes()[..])
+        })
+    };
     starting::told(&client, Some(uuid), || 7, eventually("it is told", is_told)).await;
     starting::told(&client, None, || 7, async {}).await;
-    assert_eq!(meta.with(|state| state.starts.len()), 1, "a new one has nothing to tell");
+    assert_eq!(
+        meta.with(|state| state.starts.len()),
+        1,
+        "a new one has nothing to tell"
+    );
 }
 
-async fn server_again(meta: &FakeMeta, address: std::net::SocketAddr, dir: &std::path::Path) -> Server {
+async fn server_again(
+    meta: &FakeMeta,
+    address: std::net::SocketAddr,
+    dir: &std::path::Path,
+) -> Server {
     let before = meta.with(|state| state.registrations.len());
-    let server = Server::start(&config(dir, 1, &address.to_string(), &[])).await.expect("starts");
-    eventually("registers again", || meta.with(|state| state.registrations.len() > before)).await;
+    let server = Server::start(&config(dir, 1, &address.to_string(), &[]))
+        .await
+        .expect("starts");
+    eventually("registers again", || {
+        meta.with(|state| state.registrations.len() > before)
+    })
+    .await;
     server
 }
 
@@ -94,8 +140,12 @@ async fn another_cluster_ends_the_node() {
     let TestNode { server, dir, .. } = node;
     server.stop().await;
     meta.with(|state| state.cluster = Some([66; 16]));
-    let mut server = Server::start(&config(dir.path(), 1, &address.to_string(), &[])).await.expect("starts");
-    let error = tokio::time::timeout(Duration::from_secs(10), server.failed()).await.expect("in time");
+    let mut server = Server::start(&config(dir.path(), 1, &address.to_string(), &[]))
+        .await
+        .expect("starts");
+    let error = tokio::time::timeout(Duration::from_secs(10), server.failed())
+        .await
+        .expect("in time");
     assert!(error.to_string().contains("another cluster"), "{error}");
     server.stop().await;
 }
@@ -108,20 +158,47 @@ async fn differences_are_repeated_until_acknowledged() {
     node.put_as_member(1, &content(5000, 1)).await;
     let expected = vec![id_bytes(chunk_id(1).as_bytes())];
     let reported = |state: &mut crate::fake_meta::State| -> Vec<(u64, Vec<Bytes>)> {
-        let told = state.heartbeats.iter().filter(|beat| !beat.added.is_empty());
-        told.map(|beat| (beat.inventory_seq, beat.added.iter().map(|held| held.chunk_id.clone()).collect())).collect()
+        let told = state
+            .heartbeats
+            .iter()
+            .filter(|beat| !beat.added.is_empty());
+        told.map(|beat| {
+            (
+                beat.inventory_seq,
+                beat.added
+                    .iter()
+                    .map(|held| held.chunk_id.clone())
+                    .collect(),
+            )
+        })
+        .collect()
     };
     eventually("acknowledged", || {
         meta.with(|state| {
-            !reported(state).is_empty() && state.heartbeats.last().is_some_and(|beat| beat.added.is_empty())
+            !reported(state).is_empty()
+                && state
+                    .heartbeats
+                    .last()
+                    .is_some_and(|beat| beat.added.is_empty())
         })
     })
     .await;
     let beats = meta.with(|state| state.heartbeats.len());
-    eventually("goes on", || meta.with(|state| state.heartbeats.len() >= beats + 3)).await;
+    eventually("goes on", || {
+        meta.with(|state| state.heartbeats.len() >= beats + 3)
+    })
+    .await;
     let reported = meta.with(reported);
-    assert!(reported.len() <= 4, "acknowledged differences are not repeated: {reported:?}");
-    assert!(reported.iter().all(|(seq, added)| *seq == 1 && *added == expected), "{reported:?}");
+    assert!(
+        reported.len() <= 4,
+        "acknowledged differences are not repeated: {reported:?}"
+    );
+    assert!(
+        reported
+            .iter()
+            .all(|(seq, added)| *seq == 1 && *added == expected),
+        "{reported:?}"
+    );
     let beat = meta.with(|state| state.heartbeats.last().cloned().expect("beats"));
     assert_eq!((beat.chunk_count, beat.added.len()), (1, 0));
 }
@@ -132,11 +209,24 @@ async fn deletions_are_done_and_confirmed() {
     let node = registered(&meta, address).await;
     meta.with(|state| state.heartbeat_ms = 50);
     node.put_as_member(1, &content(5000, 1)).await;
-    let ids = vec![id_bytes(chunk_id(1).as_bytes()), id_bytes(chunk_id(2).as_bytes())];
-    answer(&meta, HeartbeatResponse { delete: ids.clone(), ..Default::default() });
+    let ids = vec![
+        id_bytes(chunk_id(1).as_bytes()),
+        id_bytes(chunk_id(2).as_bytes()),
+    ];
+    answer(
+        &meta,
+        HeartbeatResponse {
+            delete: ids.clone(),
+            ..Default::default()
+        },
+    );
     eventually("confirmed, the missing one too", || {
         meta.with(|state| {
-            let mut deleted: Vec<_> = state.heartbeats.iter().flat_map(|beat| beat.deleted.clone()).collect();
+            let mut deleted: Vec<_> = state
+                .heartbeats
+                .iter()
+                .flat_map(|beat| beat.deleted.clone())
+                .collect();
             deleted.sort_unstable();
             let mut wanted = ids.clone();
             wanted.sort_unstable();
@@ -152,11 +242,27 @@ async fn a_deposed_leader_is_not_obeyed() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     node.put_as_member(1, &content(5000, 1)).await;
-    answer(&meta, HeartbeatResponse { leader_term: 5, ..Default::default() });
+    answer(
+        &meta,
+        HeartbeatResponse {
+            leader_term: 5,
+            ..Default::default()
+        },
+    );
     eventually("term seen", || meta.with(|state| state.answers.is_empty())).await;
     let delete = vec![id_bytes(chunk_id(1).as_bytes())];
-    answer(&meta, HeartbeatResponse { leader_term: 4, delete, ..Default::default() });
-    eventually("old answer given", || meta.with(|state| state.answers.is_empty())).await;
+    answer(
+        &meta,
+        HeartbeatResponse {
+            leader_term: 4,
+            delete,
+            ..Default::default()
+        },
+    );
+    eventually("old answer given", || {
+        meta.with(|state| state.answers.is_empty())
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(node.file(chunk_id(1)).exists());
 }
@@ -167,7 +273,9 @@ async fn page_sent(meta: &FakeMeta, request: InventoryRequest) -> InventoryPage 
     meta.with(|state| state.wanted = Some(request));
     let mut page = None;
     eventually("page", || {
-        let mut sent = meta.with(|state| std::mem::take(&mut state.heartbeats)).into_iter();
+        let mut sent = meta
+            .with(|state| std::mem::take(&mut state.heartbeats))
+            .into_iter();
         page = sent.find_map(|beat| beat.inventory.filter(|page| page.after == after));
         page.is_some()
     })
@@ -184,9 +292,15 @@ async fn the_inventory_comes_in_pages() {
         node.put_as_member(n, &content(100, n)).await;
     }
     ids.sort_unstable();
-    let (mut found, mut after) = (vec![], Bytes::new());
+    let mut found = vec![];
+    let mut after = Bytes::new();
     loop {
-        let request = InventoryRequest { after: after.clone(), limit: 10, run: 3, names_only: false };
+        let request = InventoryRequest {
+            after: after.clone(),
+            limit: 10,
+            run: 3,
+            names_only: false,
+        };
         let page = page_sent(&meta, request).await;
         assert_eq!((page.run, &page.after), (3, &after));
         found.extend(page.chunks.into_iter().map(|held| held.chunk_id));
@@ -206,7 +320,12 @@ async fn names_are_listed_without_opening_the_files() {
         node.put_as_member(n, &content(100, n)).await;
     }
     std::fs::write(node.file(chunk_id(1)), b"no footer").expect("write");
-    let request = InventoryRequest { limit: 10, run: 3, names_only: true, ..Default::default() };
+    let request = InventoryRequest {
+        limit: 10,
+        run: 3,
+        names_only: true,
+        ..Default::default()
+    };
     let page = page_sent(&meta, request).await;
     assert_eq!((page.chunks.len(), page.last), (3, true));
 }
@@ -225,7 +344,8 @@ async fn repairs_copy_and_report() {
     bytes[2_000_000] ^= 1;
     std::fs::write(&spoiled, bytes).expect("write");
     let mut unreachable = job(14, 1, &data, &target);
-    (unreachable.target, unreachable.target_address) = (77, crate::harness::NOWHERE.into());
+    unreachable.target = 77;
+    unreachable.target_address = crate::harness::NOWHERE.into();
     let repair = vec![
         job(11, 1, &data, &target),
         job(12, 2, &data, &target),
@@ -235,9 +355,18 @@ async fn repairs_copy_and_report() {
     ];
     // Sent twice: a running job is not started again.
     for more in [true, false] {
-        answer(&meta, HeartbeatResponse { repair: repair.clone(), more, ..Default::default() });
+        answer(
+            &meta,
+            HeartbeatResponse {
+                repair: repair.clone(),
+                more,
+                ..Default::default()
+            },
+        );
     }
-    let done = |state: &mut crate::fake_meta::State, id| state.repairs.iter().find(|done| done.job_id == id).cloned();
+    let done = |state: &mut crate::fake_meta::State, id| {
+        state.repairs.iter().find(|done| done.job_id == id).cloned()
+    };
     for id in 11..=15 {
         eventually("reported", || meta.with(|state| done(state, id).is_some())).await;
     }
@@ -245,17 +374,27 @@ async fn repairs_copy_and_report() {
         let report = meta.with(|state| done(state, id)).expect("waited for");
         assert!(report.code == 0 && report.target == 2, "{report:?}");
     }
-    for (id, code) in [(13, ErrorCode::Corrupt), (14, ErrorCode::Indeterminate), (15, ErrorCode::ChunkMissing)] {
+    for (id, code) in [
+        (13, ErrorCode::Corrupt),
+        (14, ErrorCode::Indeterminate),
+        (15, ErrorCode::ChunkMissing),
+    ] {
         let report = meta.with(|state| done(state, id)).expect("waited for");
         assert!(report.code == code as u32, "{report:?}");
     }
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);
-    assert!(!target.file(chunk_id(3)).exists(), "a bad copy is not spread");
+    assert!(
+        !target.file(chunk_id(3)).exists(),
+        "a bad copy is not spread"
+    );
     eventually("corruption and unreachable peer reported", || {
         meta.with(|state| {
             state.was_told_of(&chunk_id(3).0)
                 && state.heartbeats.iter().any(|beat| beat.unreachable == [77])
-                && state.heartbeats.iter().any(|beat| beat.removed == [id_bytes(chunk_id(999).as_bytes())])
+                && state
+                    .heartbeats
+                    .iter()
+                    .any(|beat| beat.removed == [id_bytes(chunk_id(999).as_bytes())])
         })
     })
     .await;
@@ -275,18 +414,38 @@ async fn only_whole_copies_are_confirmed() {
     std::fs::write(&spoiled, bytes).expect("write");
     let wire = |n| id_bytes(chunk_id(n).as_bytes());
     let confirm = vec![wire(1), wire(2), wire(3), wire(999), wire(1)];
-    answer(&meta, HeartbeatResponse { confirm, ..Default::default() });
+    answer(
+        &meta,
+        HeartbeatResponse {
+            confirm,
+            ..Default::default()
+        },
+    );
     let told = |state: &mut crate::fake_meta::State, id: &bytes::Bytes| {
-        state.heartbeats.iter().filter(|beat| beat.confirmed.contains(id)).count()
+        state
+            .heartbeats
+            .iter()
+            .filter(|beat| beat.confirmed.contains(id))
+            .count()
     };
-    eventually("confirmed", || meta.with(|state| told(state, &wire(1)) == 1 && told(state, &wire(3)) == 1)).await;
+    eventually("confirmed", || {
+        meta.with(|state| told(state, &wire(1)) == 1 && told(state, &wire(3)) == 1)
+    })
+    .await;
     eventually("the others are reported", || {
         meta.with(|state| {
-            state.was_told_of(&chunk_id(2).0) && state.heartbeats.iter().any(|beat| beat.removed == [wire(999)])
+            state.was_told_of(&chunk_id(2).0)
+                && state
+                    .heartbeats
+                    .iter()
+                    .any(|beat| beat.removed == [wire(999)])
         })
     })
     .await;
-    assert_eq!(meta.with(|state| told(state, &wire(2)) + told(state, &wire(999))), 0);
+    assert_eq!(
+        meta.with(|state| told(state, &wire(2)) + told(state, &wire(999))),
+        0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,11 +457,22 @@ async fn late_copies_are_reported_by_the_primary() {
     let mut late = 0;
     for n in 0..20 {
         let data = content(2 << 20, n);
-        let answer = node.put(chunk_id(n), &data, &[replica.forward()], 1).await.expect("stored");
+        let answer = node
+            .put(chunk_id(n), &data, &[replica.forward()], 1)
+            .await
+            .expect("stored");
         late += answer.pending.len();
     }
-    eventually("receipts", || meta.with(|state| state.receipts.len() == late)).await;
-    assert!(meta.with(|state| state.receipts.iter().all(|r| r.replicas.len() == 1 && r.length == 2 << 20)));
+    eventually("receipts", || {
+        meta.with(|state| state.receipts.len() == late)
+    })
+    .await;
+    assert!(meta.with(|state| {
+        state
+            .receipts
+            .iter()
+            .all(|r| r.replicas.len() == 1 && r.length == 2 << 20)
+    }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -312,17 +482,31 @@ async fn the_leader_is_followed_and_found_again() {
     old.with(|state| (state.leader, state.heartbeat_ms) = (Some(new_address.to_string()), 50));
     new.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = Server::start(&config(dir.path(), 1, &old_address.to_string(), &[])).await.expect("starts");
-    eventually("redirected", || new.with(|state| state.heartbeats.len() > 2)).await;
+    let server = Server::start(&config(dir.path(), 1, &old_address.to_string(), &[]))
+        .await
+        .expect("starts");
+    eventually("redirected", || {
+        new.with(|state| state.heartbeats.len() > 2)
+    })
+    .await;
     assert_eq!(old.with(|state| state.registrations.len()), 0);
     // The leadership goes back, and the new leader does not know this incarnation.
     new.with(|state| state.leader = Some(old_address.to_string()));
     old.with(|state| {
         state.leader = None;
-        state.answers.push_back(v1::HeartbeatResponse { register_again: true, ..Default::default() });
+        state.answers.push_back(v1::HeartbeatResponse {
+            register_again: true,
+            ..Default::default()
+        });
     });
-    eventually("registered with the other", || old.with(|state| state.registrations.len() == 1)).await;
-    eventually("beats there", || old.with(|state| state.heartbeats.len() > 2)).await;
+    eventually("registered with the other", || {
+        old.with(|state| state.registrations.len() == 1)
+    })
+    .await;
+    eventually("beats there", || {
+        old.with(|state| state.heartbeats.len() > 2)
+    })
+    .await;
     server.stop().await;
 }
 

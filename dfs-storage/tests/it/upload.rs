@@ -8,7 +8,10 @@ use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     stream::{self, MessageReader},
-    v1::{DeleteChunkRequest, ForwardTo, PutChunkHeader, PutChunkResponse, StatChunksRequest, VerifyChunkRequest},
+    v1::{
+        DeleteChunkRequest, ForwardTo, PutChunkHeader, PutChunkResponse, StatChunksRequest,
+        VerifyChunkRequest,
+    },
 };
 use dfs_storage::{
     budget::Budget,
@@ -19,31 +22,60 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::harness::{
-    CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer, put_raw, stuck_peer,
+    CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer, put_raw,
+    stuck_peer,
 };
 
 async fn three() -> [TestNode; 3] {
-    [TestNode::start(1, &[]).await, TestNode::start(2, &[]).await, TestNode::start(3, &[]).await]
+    [
+        TestNode::start(1, &[]).await,
+        TestNode::start(2, &[]).await,
+        TestNode::start(3, &[]).await,
+    ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_copies_land_and_are_verified() {
     let [a, b, c] = three().await;
     let forward = [b.forward(), c.forward()];
-    for (n, length) in [1, 65_535, 65_536, 65_537, 1 << 20, 4 << 20, (4 << 20) + 1, 64 << 20].into_iter().enumerate() {
-        let (id, data) = (chunk_id(n as u64), content(length, n as u64));
+    for (n, length) in [
+        1,
+        65_535,
+        65_536,
+        65_537,
+        1 << 20,
+        4 << 20,
+        (4 << 20) + 1,
+        64 << 20,
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let id = chunk_id(n as u64);
+        let data = content(length, n as u64);
         let answer = a.put(id, &data, &forward, 3).await.expect("stored");
         let mut stored = answer.stored.clone();
         stored.sort_unstable();
-        assert_eq!((stored, answer.pending.len(), answer.failed.len()), (vec![1, 2, 3], 0, 0));
+        assert_eq!(
+            (stored, answer.pending.len(), answer.failed.len()),
+            (vec![1, 2, 3], 0, 0)
+        );
         for node in [&a, &b, &c] {
             let request = VerifyChunkRequest {
                 chunk_id: id_bytes(id.as_bytes()),
                 cluster_id: id_bytes(CLUSTER.as_bytes()),
                 node_id: node.id,
             };
-            let verified = node.control().verify_chunk(request).await.expect("good").into_inner();
-            assert_eq!((verified.length as usize, &verified.sha256[..]), (length, &sha256(&data)[..]));
+            let verified = node
+                .control()
+                .verify_chunk(request)
+                .await
+                .expect("good")
+                .into_inner();
+            assert_eq!(
+                (verified.length as usize, &verified.sha256[..]),
+                (length, &sha256(&data)[..])
+            );
             let (header, read) = node.get(id, 0, 0).await.expect("reads");
             assert!(header.chunk_length as usize == length && read == data);
         }
@@ -57,22 +89,45 @@ async fn three_copies_land_and_are_verified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_replica_leaves_the_quorum() {
     let [a, b, c] = three().await;
-    let dead = ForwardTo { node_id: 3, address: NOWHERE.into() };
-    let (id, data) = (chunk_id(1), content(4 << 20, 1));
-    let answer = a.put(id, &data, &[b.forward(), dead.clone()], 2).await.expect("two of three");
+    let dead = ForwardTo {
+        node_id: 3,
+        address: NOWHERE.into(),
+    };
+    let id = chunk_id(1);
+    let data = content(4 << 20, 1);
+    let answer = a
+        .put(id, &data, &[b.forward(), dead.clone()], 2)
+        .await
+        .expect("two of three");
     assert_eq!(answer.stored.len(), 2);
-    eventually("named as unreachable", || a.server.node().changes.take_unreachable() == [dfs_common::NodeId(3)]).await;
+    eventually("named as unreachable", || {
+        a.server.node().changes.take_unreachable() == [dfs_common::NodeId(3)]
+    })
+    .await;
     // With a quorum of three, the upload fails and the local copy is removed.
     let id = chunk_id(2);
     let dead = ForwardTo { node_id: 4, ..dead };
-    let answer = a.put(id, &data, &[c.forward(), dead], 3).await.expect("an answer");
-    assert!(answer.stored.len() < 3 && failed(&answer) == [4], "{answer:?}");
-    eventually("own copy removed", || !a.file(id).exists() && a.tmp_files() == 0).await;
+    let answer = a
+        .put(id, &data, &[c.forward(), dead], 3)
+        .await
+        .expect("an answer");
+    assert!(
+        answer.stored.len() < 3 && failed(&answer) == [4],
+        "{answer:?}"
+    );
+    eventually("own copy removed", || {
+        !a.file(id).exists() && a.tmp_files() == 0
+    })
+    .await;
 }
 
 /// Nodes that failed to store a copy.
 fn failed(answer: &PutChunkResponse) -> Vec<u32> {
-    let mut nodes: Vec<u32> = answer.failed.iter().map(|failure| failure.node_id).collect();
+    let mut nodes: Vec<u32> = answer
+        .failed
+        .iter()
+        .map(|failure| failure.node_id)
+        .collect();
     nodes.sort_unstable();
     nodes
 }
@@ -82,10 +137,17 @@ fn failed(answer: &PutChunkResponse) -> Vec<u32> {
 async fn the_answer_names_the_replicas_that_hang() {
     let a = TestNode::start(1, &["--stall-timeout", "3s"]).await;
     let [(b, b_task), (c, c_task)] = [stuck_peer(2).await, stuck_peer(3).await];
-    let (id, data) = (chunk_id(1), content(4 << 20, 1));
+    let id = chunk_id(1);
+    let data = content(4 << 20, 1);
     let answer = a.put(id, &data, &[b, c], 2).await.expect("an answer");
-    assert!(answer.stored.len() < 2 && failed(&answer) == [2, 3], "{answer:?}");
-    eventually("own copy removed", || !a.file(id).exists() && a.tmp_files() == 0).await;
+    assert!(
+        answer.stored.len() < 2 && failed(&answer) == [2, 3],
+        "{answer:?}"
+    );
+    eventually("own copy removed", || {
+        !a.file(id).exists() && a.tmp_files() == 0
+    })
+    .await;
     b_task.abort();
     c_task.abort();
 }
@@ -97,8 +159,15 @@ async fn a_hung_replica_holds_nobody_up() {
     let b = TestNode::start(2, &[]).await;
     let (hung, task) = stuck_peer(3).await;
     for n in 0..4 {
-        let answer =
-            a.put(chunk_id(n), &content(4 << 20, n), &[b.forward(), hung.clone()], 2).await.expect("two of three");
+        let answer = a
+            .put(
+                chunk_id(n),
+                &content(4 << 20, n),
+                &[b.forward(), hung.clone()],
+                2,
+            )
+            .await
+            .expect("two of three");
         assert_eq!((answer.stored.len(), &answer.pending[..]), (2, &[3][..]));
     }
     task.abort();
@@ -113,7 +182,10 @@ async fn hung_replicas_give_back_memory_that_others_wait_for() {
     let (hung, task) = stuck_peer(3).await;
     for n in 0..5 {
         let data = content(4 << 20, n);
-        let answer = a.put(chunk_id(n), &data, &[b.forward(), hung.clone()], 2).await.expect("two of three");
+        let answer = a
+            .put(chunk_id(n), &data, &[b.forward(), hung.clone()], 2)
+            .await
+            .expect("two of three");
         assert_eq!(answer.stored.len(), 2);
     }
     task.abort();
@@ -130,12 +202,22 @@ async fn put_slowly(
     const PIECE: usize = 32 << 10;
     let (mut sender, body) = stream::body(8);
     let call = tokio::spawn(async move {
-        stream::call(&mut channel, stream::request("/dfs.v1.StorageService/PutChunk", body)).await
+        stream::call(
+            &mut channel,
+            stream::request("/dfs.v1.StorageService/PutChunk", body),
+        )
+        .await
     });
-    sender.send(Some(&header), data.slice(..FIRST)).await.expect("open");
+    sender
+        .send(Some(&header), data.slice(..FIRST))
+        .await
+        .expect("open");
     for at in (FIRST..data.len()).step_by(PIECE) {
         let _ = timeout(Duration::from_millis(200), hurry.cancelled()).await;
-        sender.send::<PutChunkHeader>(None, data.slice(at..at + PIECE)).await.expect("open");
+        sender
+            .send::<PutChunkHeader>(None, data.slice(at..at + PIECE))
+            .await
+            .expect("open");
     }
     sender.end();
     let mut answer = MessageReader::new(call.await.expect("joins")?);
@@ -164,17 +246,26 @@ async fn slow_links_leave_memory_to_others(memory: &str) {
         let header = a.header(chunk_id(n), &data, &[b.forward()], 2);
         tokio::spawn(put_slowly(a.channel(), header, data, served.clone()))
     });
-    eventually("all have begun", || a.tmp_files() == 6 && b.tmp_files() == 6).await;
+    eventually("all have begun", || {
+        a.tmp_files() == 6 && b.tmp_files() == 6
+    })
+    .await;
     // All copies share one connection, which is soon full of these.
     let data = [6, 7, 8, 9].map(|n| content(4 << 20, n));
     let forward = [b.forward()];
-    let fast = data.iter().zip(6..).map(|(data, n)| a.put(chunk_id(n), data, &forward, 2));
+    let fast = data
+        .iter()
+        .zip(6..)
+        .map(|(data, n)| a.put(chunk_id(n), data, &forward, 2));
     for answer in futures::future::join_all(fast).await {
         assert_eq!(answer.expect("memory for it too").stored.len(), 2);
     }
     served.cancel();
     for upload in slow {
-        assert_eq!(upload.await.expect("joins").expect("stored").stored.len(), 2);
+        assert_eq!(
+            upload.await.expect("joins").expect("stored").stored.len(),
+            2
+        );
     }
 }
 
@@ -192,16 +283,34 @@ async fn a_hung_replica_is_given_up_sooner_while_others_wait_for_memory() {
             async move { budget.take(1).await }
         });
         eventually("somebody waits", || budget.contended()).await;
-        let header = PutChunkHeader { node_id: 3, ..a.header(chunk_id(1), &data, &[], 1) };
+        let header = PutChunkHeader {
+            node_id: 3,
+            ..a.header(chunk_id(1), &data, &[], 1)
+        };
         let (queue, batches) = mpsc::channel(data.len() / piece);
         for start in (0..data.len()).step_by(piece) {
-            queue.try_send(vec![data.slice(start..start + piece)]).expect("room for all");
+            queue
+                .try_send(vec![data.slice(start..start + piece)])
+                .expect("room for all");
         }
-        let channel = a.server.node().peers.get(&hung.address).expect("an address");
-        let rule =
-            StallRule { patience: Duration::from_secs(3600), contended: Some((&budget, Duration::from_millis(100))) };
-        let error = replicate::send(channel, header, batches, rule, |_| ()).await.expect_err("nobody answers");
-        assert_eq!(error.code, ErrorCode::TimedOut, "pieces of {piece}: {error}");
+        let channel = a
+            .server
+            .node()
+            .peers
+            .get(&hung.address)
+            .expect("an address");
+        let rule = StallRule {
+            patience: Duration::from_secs(3600),
+            contended: Some((&budget, Duration::from_millis(100))),
+        };
+        let error = replicate::send(channel, header, batches, rule, |_| ())
+            .await
+            .expect_err("nobody answers");
+        assert_eq!(
+            error.code,
+            ErrorCode::TimedOut,
+            "pieces of {piece}: {error}"
+        );
         drop(held);
         waiting.await.expect("joins").expect("granted");
         task.abort();
@@ -214,28 +323,60 @@ async fn a_full_own_disk_still_serves_the_quorum() {
     let b = TestNode::start(2, &[]).await;
     let c = TestNode::start(3, &["--capacity", "1M", "--reserve", "0"]).await;
     let data = content(4 << 20, 1);
-    let answer = a.put(chunk_id(1), &data, &[b.forward()], 1).await.expect("one copy");
-    assert_eq!((&answer.stored[..], answer.failed[0].node_id), (&[2][..], 1));
+    let answer = a
+        .put(chunk_id(1), &data, &[b.forward()], 1)
+        .await
+        .expect("one copy");
+    assert_eq!(
+        (&answer.stored[..], answer.failed[0].node_id),
+        (&[2][..], 1)
+    );
     assert_eq!(answer.failed[0].code, ErrorCode::NoSpace as u32);
-    let answer = a.put(chunk_id(2), &data, &[c.forward()], 1).await.expect("an answer");
-    assert!(answer.stored.is_empty() && failed(&answer) == [1, 3], "{answer:?}");
-    assert!(answer.failed.iter().all(|failure| failure.code == ErrorCode::NoSpace as u32), "{answer:?}");
+    let answer = a
+        .put(chunk_id(2), &data, &[c.forward()], 1)
+        .await
+        .expect("an answer");
+    assert!(
+        answer.stored.is_empty() && failed(&answer) == [1, 3],
+        "{answer:?}"
+    );
+    assert!(
+        answer
+            .failed
+            .iter()
+            .all(|failure| failure.code == ErrorCode::NoSpace as u32),
+        "{answer:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_aborts_leaves_nothing() {
     let [a, b, c] = three().await;
-    let (id, data) = (chunk_id(1), content(4 << 20, 1));
+    let id = chunk_id(1);
+    let data = content(4 << 20, 1);
     let header = a.header(id, &data, &[b.forward(), c.forward()], 2);
     for end in [false, true] {
         let (mut sender, body) = stream::body(8);
         let mut channel = a.channel();
         let call = tokio::spawn(async move {
-            stream::call(&mut channel, stream::request("/dfs.v1.StorageService/PutChunk", body)).await
+            stream::call(
+                &mut channel,
+                stream::request("/dfs.v1.StorageService/PutChunk", body),
+            )
+            .await
         });
-        sender.send(Some(&header), data.slice(..1 << 20)).await.expect("open");
-        sender.send::<PutChunkHeader>(None, data.slice(1 << 20..3 << 20)).await.expect("open");
-        eventually("in work", || a.tmp_files() + b.tmp_files() + c.tmp_files() == 3).await;
+        sender
+            .send(Some(&header), data.slice(..1 << 20))
+            .await
+            .expect("open");
+        sender
+            .send::<PutChunkHeader>(None, data.slice(1 << 20..3 << 20))
+            .await
+            .expect("open");
+        eventually("in work", || {
+            a.tmp_files() + b.tmp_files() + c.tmp_files() == 3
+        })
+        .await;
         if end {
             sender.end();
             let error = call.await.expect("joins").expect_err("bytes are missing");
@@ -250,24 +391,33 @@ async fn a_client_that_aborts_leaves_nothing() {
         }
     }
     // The chunk can be stored afterwards.
-    a.put(id, &data, &[b.forward(), c.forward()], 3).await.expect("stored");
+    a.put(id, &data, &[b.forward(), c.forward()], 3)
+        .await
+        .expect("stored");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_addressees_and_nonsense_are_refused() {
     let [a, b, _] = three().await;
-    let (id, data) = (chunk_id(1), content(4 << 20, 1));
+    let id = chunk_id(1);
+    let data = content(4 << 20, 1);
     let good = a.header(id, &data, &[], 1);
     type Change = fn(&mut PutChunkHeader);
     let cases: [(ErrorCode, Change); 11] = [
         (ErrorCode::WrongNode, |h| h.node_id = 9),
-        (ErrorCode::WrongCluster, |h| h.cluster_id = Bytes::from_static(&[8; 16])),
+        (ErrorCode::WrongCluster, |h| {
+            h.cluster_id = Bytes::from_static(&[8; 16])
+        }),
         (ErrorCode::WrongCluster, |h| h.cluster_id = Bytes::new()),
         (ErrorCode::InvalidArgument, |h| h.length = 0),
         (ErrorCode::InvalidArgument, |h| h.length = (64 << 20) + 1),
         (ErrorCode::InvalidArgument, |h| h.block_crc32c.truncate(3)),
-        (ErrorCode::InvalidArgument, |h| h.chunk_id = Bytes::from_static(&[0; 32])),
-        (ErrorCode::InvalidArgument, |h| h.sha256 = Bytes::from_static(&[0; 31])),
+        (ErrorCode::InvalidArgument, |h| {
+            h.chunk_id = Bytes::from_static(&[0; 32])
+        }),
+        (ErrorCode::InvalidArgument, |h| {
+            h.sha256 = Bytes::from_static(&[0; 31])
+        }),
         (ErrorCode::InvalidArgument, |h| h.write_quorum = 0),
         (ErrorCode::NotEnoughNodes, |h| h.write_quorum = 2),
         (ErrorCode::Corrupt, |h| h.block_crc32c[17] ^= 1),
@@ -275,13 +425,24 @@ async fn wrong_addressees_and_nonsense_are_refused() {
     for (n, (expected, change)) in cases.into_iter().enumerate() {
         let mut header = good.clone();
         change(&mut header);
-        let error = put_raw(a.channel(), &header, data.clone()).await.expect_err("refused");
+        let error = put_raw(a.channel(), &header, data.clone())
+            .await
+            .expect_err("refused");
         assert_eq!(error.code, expected, "case {n}: {error}");
     }
     let twice = a.header(id, &data, &[b.forward(), b.forward()], 1);
-    assert_eq!(put_raw(a.channel(), &twice, data.clone()).await.expect_err("twice").code, ErrorCode::InvalidArgument);
+    assert_eq!(
+        put_raw(a.channel(), &twice, data.clone())
+            .await
+            .expect_err("twice")
+            .code,
+        ErrorCode::InvalidArgument
+    );
     // A replica at a reused address refuses, and the others continue.
-    let mistaken = ForwardTo { node_id: 5, ..b.forward() };
+    let mistaken = ForwardTo {
+        node_id: 5,
+        ..b.forward()
+    };
     let answer = a.put(id, &data, &[mistaken], 1).await.expect("own copy");
     eventually("refused", || !b.file(id).exists()).await;
     assert!(answer.stored == [1]);
@@ -292,18 +453,36 @@ async fn wrong_addressees_and_nonsense_are_refused() {
 async fn the_same_chunk_again_is_success_and_another_content_is_not() {
     let [a, b, c] = three().await;
     let forward = [b.forward(), c.forward()];
-    let (id, data) = (chunk_id(1), content(300_000, 1));
+    let id = chunk_id(1);
+    let data = content(300_000, 1);
     for _ in 0..2 {
-        assert_eq!(a.put(id, &data, &forward, 3).await.expect("stored").stored.len(), 3);
+        assert_eq!(
+            a.put(id, &data, &forward, 3)
+                .await
+                .expect("stored")
+                .stored
+                .len(),
+            3
+        );
     }
     let back = [a.forward()];
     let both = tokio::join!(a.put(id, &data, &forward, 3), b.put(id, &data, &back, 2));
     assert!(both.0.is_ok() && both.1.is_ok(), "{both:?}");
-    let error = a.put(id, &content(300_000, 2), &forward, 2).await.expect_err("another content");
+    let error = a
+        .put(id, &content(300_000, 2), &forward, 2)
+        .await
+        .expect_err("another content");
     assert_eq!(error.code, ErrorCode::AlreadyExists);
     // A failed repetition must not remove a copy that was acknowledged before.
-    let dead = ForwardTo { node_id: 9, address: NOWHERE.into() };
-    assert_eq!(failed(&a.put(id, &data, &[dead], 2).await.expect("an answer")), [9], "no quorum");
+    let dead = ForwardTo {
+        node_id: 9,
+        address: NOWHERE.into(),
+    };
+    assert_eq!(
+        failed(&a.put(id, &data, &[dead], 2).await.expect("an answer")),
+        [9],
+        "no quorum"
+    );
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(a.get(id, 0, 0).await.expect("still there").1 == data);
 }
@@ -313,41 +492,72 @@ async fn the_same_chunk_again_is_success_and_another_content_is_not() {
 async fn a_copy_that_came_whole_stays_when_its_sender_dies_before_the_end() {
     let a = TestNode::start(1, &[]).await;
     for (n, length) in [(1, 300_000), (2, 4 << 20)] {
-        let (id, data) = (chunk_id(n), content(length, n));
+        let id = chunk_id(n);
+        let data = content(length, n);
         let (mut sender, body) = stream::body(8);
-        sender.send(Some(&a.header(id, &data, &[], 1)), data).await.expect("open");
+        sender
+            .send(Some(&a.header(id, &data, &[], 1)), data)
+            .await
+            .expect("open");
         let mut channel = a.channel();
         let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
-        let answer = stream::call(&mut channel, request).await.expect("an answer begins");
+        let answer = stream::call(&mut channel, request)
+            .await
+            .expect("an answer begins");
         eventually("all of it is stored", || a.file(id).exists()).await;
         drop((sender, answer));
     }
     let TestNode { server, dir, .. } = a;
     server.stop().await;
     for n in [1, 2] {
-        assert!(chunk_file(dir.path(), chunk_id(n)).exists(), "chunk {n} was removed");
+        assert!(
+            chunk_file(dir.path(), chunk_id(n)).exists(),
+            "chunk {n} was removed"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_calls() {
     let a = TestNode::start(1, &[]).await;
-    let (id, data) = (chunk_id(1), content(1000, 1));
+    let id = chunk_id(1);
+    let data = content(1000, 1);
     a.put(id, &data, &[], 1).await.expect("stored");
     let mut control = a.control();
     let ids = vec![id_bytes(id.as_bytes()), id_bytes(chunk_id(2).as_bytes())];
-    let stat = control.stat_chunks(StatChunksRequest { chunk_ids: ids }).await.expect("stat").into_inner();
+    let stat = control
+        .stat_chunks(StatChunksRequest { chunk_ids: ids })
+        .await
+        .expect("stat")
+        .into_inner();
     assert_eq!(stat.present, [true, false]);
-    let status = control.node_status(dfs_proto::v1::NodeStatusRequest {}).await.expect("status").into_inner();
-    assert_eq!((status.node_id, status.chunk_count, status.bytes_written), (1, 1, 1000));
-    let delete =
-        DeleteChunkRequest { chunk_id: id_bytes(id.as_bytes()), cluster_id: id_bytes(CLUSTER.as_bytes()), node_id: 1 };
+    let status = control
+        .node_status(dfs_proto::v1::NodeStatusRequest {})
+        .await
+        .expect("status")
+        .into_inner();
+    assert_eq!(
+        (status.node_id, status.chunk_count, status.bytes_written),
+        (1, 1, 1000)
+    );
+    let delete = DeleteChunkRequest {
+        chunk_id: id_bytes(id.as_bytes()),
+        cluster_id: id_bytes(CLUSTER.as_bytes()),
+        node_id: 1,
+    };
     for existed in [true, false] {
-        let answer = control.delete_chunk(delete.clone()).await.expect("deletes").into_inner();
+        let answer = control
+            .delete_chunk(delete.clone())
+            .await
+            .expect("deletes")
+            .into_inner();
         assert_eq!(answer.existed, existed);
     }
     let difference = a.server.node().changes.difference();
-    assert_eq!((difference.added.len(), &difference.removed[..]), (0, &[id][..]));
+    assert_eq!(
+        (difference.added.len(), &difference.removed[..]),
+        (0, &[id][..])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -359,7 +569,10 @@ async fn a_sender_of_garbage_gets_an_error() {
         "/dfs.v1.ReplicationService/ReplicateChunk",
         "/dfs.v1.ReplicationService/Nothing",
     ] {
-        let garbage = PutChunkHeader { length: 7, ..PutChunkHeader::default() };
+        let garbage = PutChunkHeader {
+            length: 7,
+            ..PutChunkHeader::default()
+        };
         let mut channel = a.channel();
         let request = stream::request(path, stream::message_body(&garbage));
         let result = match stream::call(&mut channel, request).await {

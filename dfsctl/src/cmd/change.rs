@@ -86,7 +86,8 @@ pub(super) async fn make_all(
     access: impl Fn(&[u8]) -> (u32, (u32, u32)),
 ) -> Result<(), Failure> {
     let path = cluster_path(path)?;
-    let (mut at, mut so_far) = (InodeId::ROOT, Vec::new());
+    let mut at = InodeId::ROOT;
+    let mut so_far = Vec::new();
     for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
         if !so_far.is_empty() {
             so_far.push(b'/');
@@ -99,7 +100,11 @@ pub(super) async fn make_all(
         };
         let found = found.on("cannot make", &path)?;
         if found.kind != FileKind::Directory {
-            let message = format!("cannot make /{}: {} is not a directory", escape(&path), escape(name));
+            let message = format!(
+                "cannot make /{}: {} is not a directory",
+                escape(&path),
+                escape(name)
+            );
             return Err(Failure::of(ErrorCode::NotDirectory, message));
         }
         at = found.ino;
@@ -113,7 +118,10 @@ pub(super) fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
             let (parent, name) = parent_and_name(path)?;
             let path = cluster_path(path)?;
             let parent = dfs.resolve(&parent).await.on("cannot find", &parent)?;
-            let attr = dfs.lookup(parent.ino, &name).await.on("cannot remove", &path)?;
+            let attr = dfs
+                .lookup(parent.ino, &name)
+                .await
+                .on("cannot remove", &path)?;
             let removed = match attr.kind {
                 FileKind::Directory if args.recursive => {
                     empty(dfs, attr.ino).await?;
@@ -121,9 +129,8 @@ pub(super) fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
                 }
                 FileKind::Directory => {
                     let message = format!("/{} is a directory", escape(&path));
-                    return Err(
-                        Failure::of(ErrorCode::IsDirectory, message).hint("`dfsctl rm -r` removes it with its content")
-                    );
+                    return Err(Failure::of(ErrorCode::IsDirectory, message)
+                        .hint("`dfsctl rm -r` removes it with its content"));
                 }
                 _ => dfs.unlink(parent.ino, &name).await.map(drop),
             };
@@ -147,7 +154,13 @@ struct Frame {
 
 impl Frame {
     fn new(ino: InodeId, name: Option<(InodeId, Vec<u8>)>) -> Self {
-        Self { ino, name, after: vec![], end: false, directories: vec![] }
+        Self {
+            ino,
+            name,
+            after: vec![],
+            end: false,
+            directories: vec![],
+        }
     }
 }
 
@@ -169,9 +182,14 @@ async fn empty(dfs: &Dfs, top: InodeId) -> Result<(), Failure> {
             if let Some(last) = page.entries.last() {
                 frame.after.clone_from(&last.name);
             }
-            let (directories, files): (Vec<_>, Vec<_>) =
-                page.entries.into_iter().partition(|entry| entry.kind == FileKind::Directory);
-            frame.directories = directories.into_iter().map(|entry| (entry.name, entry.ino)).collect();
+            let (directories, files): (Vec<_>, Vec<_>) = page
+                .entries
+                .into_iter()
+                .partition(|entry| entry.kind == FileKind::Directory);
+            frame.directories = directories
+                .into_iter()
+                .map(|entry| (entry.name, entry.ino))
+                .collect();
             let parent = frame.ino;
             unlink_all(dfs, parent, files.into_iter().map(|entry| entry.name)).await?;
         } else {
@@ -184,7 +202,11 @@ async fn empty(dfs: &Dfs, top: InodeId) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn unlink_all(dfs: &Dfs, parent: InodeId, names: impl Iterator<Item = Vec<u8>>) -> Result<(), Failure> {
+async fn unlink_all(
+    dfs: &Dfs,
+    parent: InodeId,
+    names: impl Iterator<Item = Vec<u8>>,
+) -> Result<(), Failure> {
     let mut flying = JoinSet::new();
     for name in names {
         if flying.len() >= REMOVALS_IN_FLIGHT_MAX {
@@ -217,11 +239,15 @@ fn gone(result: Result<(), dfs_client::Error>) -> Result<(), Failure> {
 
 pub(super) fn mv(context: &Context, args: &Mv) -> Result<(), Failure> {
     let (from_parent, from_name) = parent_and_name(&args.source)?;
-    let (source, to) = (cluster_path(&args.source)?, cluster_path(&args.destination)?);
+    let source = cluster_path(&args.source)?;
+    let to = cluster_path(&args.destination)?;
     // `mv f dir/` moves into the directory, which must exist.
     let slash = args.destination.as_bytes().ends_with(b"/") && !args.no_target_directory;
     context.with_dfs(async |dfs| {
-        let from = dfs.resolve(&from_parent).await.on("cannot find", &from_parent)?;
+        let from = dfs
+            .resolve(&from_parent)
+            .await
+            .on("cannot find", &from_parent)?;
         let (new_parent, new_name, to) = match dfs.resolve(&to).await {
             Ok(attr) if attr.kind == FileKind::Directory && !args.no_target_directory => {
                 (attr, from_name.clone(), below(&to, &from_name))
@@ -240,12 +266,23 @@ pub(super) fn mv(context: &Context, args: &Mv) -> Result<(), Failure> {
             }
             Ok(_) | Err(_) => {
                 let (parent, name) = parent_and_name(&args.destination)?;
-                (dfs.resolve(&parent).await.on("cannot find", &parent)?, name, to.clone())
+                (
+                    dfs.resolve(&parent).await.on("cannot find", &parent)?,
+                    name,
+                    to.clone(),
+                )
             }
         };
-        let flags = RenameFlags { no_replace: args.no_clobber, exchange: false };
-        let renamed = dfs.rename(from.ino, &from_name, new_parent.ino, &new_name, flags).await;
-        let is_full = renamed.as_ref().is_err_and(|error| error.code == ErrorCode::NotEmpty);
+        let flags = RenameFlags {
+            no_replace: args.no_clobber,
+            exchange: false,
+        };
+        let renamed = dfs
+            .rename(from.ino, &from_name, new_parent.ino, &new_name, flags)
+            .await;
+        let is_full = renamed
+            .as_ref()
+            .is_err_and(|error| error.code == ErrorCode::NotEmpty);
         let outcome = renamed.on(&format!("cannot rename /{} to", escape(&source)), &to);
         // The usual hint would remove what is there.
         outcome.map_err(|failure| match is_full {

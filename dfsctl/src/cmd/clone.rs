@@ -31,7 +31,8 @@ pub struct Clone {
 }
 
 pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
-    let (source, to) = (cluster_path(&args.source)?, cluster_path(&args.destination)?);
+    let source = cluster_path(&args.source)?;
+    let to = cluster_path(&args.destination)?;
     let slash = args.destination.as_bytes().ends_with(b"/");
     let bar = match context.out.shows_progress() {
         true => ProgressBar::new_spinner(),
@@ -41,7 +42,9 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
         let attr = dfs.resolve(&source).await.on("cannot clone", &source)?;
         if attr.kind == FileKind::Directory && !args.recursive {
             let message = format!("cannot clone /{}: it is a directory", escape(&source));
-            return Err(Failure::of(ErrorCode::IsDirectory, message).hint("`-r` clones directories"));
+            return Err(
+                Failure::of(ErrorCode::IsDirectory, message).hint("`-r` clones directories")
+            );
         }
         let (parent, name, to) = match dfs.resolve(&to).await {
             Ok(directory) if directory.kind == FileKind::Directory => {
@@ -55,7 +58,11 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
             }
             Err(_) => {
                 let (parent, name) = parent_and_name(&args.destination)?;
-                (dfs.resolve(&parent).await.on("cannot find", &parent)?, name, to.clone())
+                (
+                    dfs.resolve(&parent).await.on("cannot find", &parent)?,
+                    name,
+                    to.clone(),
+                )
             }
         };
         let progress = |sum: Cloned| bar.set_message(summary(sum));
@@ -67,7 +74,13 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
     bar.finish_and_clear();
     let sum = cloned?;
     if context.out.json {
-        let Cloned { files, directories, others, shared_bytes, copied_bytes } = sum;
+        let Cloned {
+            files,
+            directories,
+            others,
+            shared_bytes,
+            copied_bytes,
+        } = sum;
         return context.out.value(&json!({
             "files": files, "directories": directories, "others": others,
             "shared_bytes": shared_bytes, "copied_bytes": copied_bytes,
@@ -78,7 +91,10 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
 }
 
 fn exists(path: &[u8]) -> Failure {
-    let message = format!("cannot clone to /{}: it exists, and a clone overwrites nothing", escape(path));
+    let message = format!(
+        "cannot clone to /{}: it exists, and a clone overwrites nothing",
+        escape(path)
+    );
     Failure::of(ErrorCode::AlreadyExists, message).hint("remove it first, or give another name")
 }
 

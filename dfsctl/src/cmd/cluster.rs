@@ -59,15 +59,23 @@ pub(super) fn status(context: &Context) -> Result<(), Failure> {
         Ok(mut status) => {
             let members = status.meta.members.iter().filter(|member| member.reachable);
             let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
-            let asked = addresses.iter().map(|address| timeout(DISKS_TIMEOUT, dfs.meta_status(address)));
+            let asked = addresses
+                .iter()
+                .map(|address| timeout(DISKS_TIMEOUT, dfs.meta_status(address)));
             // Without an answer, only the figures of the disks are missing.
-            let answers: Vec<_> = join_all(asked).await.into_iter().flatten().flatten().collect();
+            let answers: Vec<_> = join_all(asked)
+                .await
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect();
             status.note_disks(&answers);
             Ok((status, None))
         }
-        Err(failure) if failure.exit == Exit::Unreachable => {
-            Ok((Status::without_leader(ask_members(dfs, &context.global.client.meta).await), Some(failure)))
-        }
+        Err(failure) if failure.exit == Exit::Unreachable => Ok((
+            Status::without_leader(ask_members(dfs, &context.global.client.meta).await),
+            Some(failure),
+        )),
         Err(failure) => Err(failure),
     })?;
     if context.out.json {
@@ -89,9 +97,10 @@ pub(super) fn status(context: &Context) -> Result<(), Failure> {
 async fn ask_leader(dfs: &Dfs) -> Result<Status, Failure> {
     match timeout(LEADER_TIMEOUT, dfs.cluster_status()).await {
         Ok(answer) => Ok(Status::new(answer?)),
-        Err(_) => {
-            Err(Failure::unreachable(format!("no metadata leader answered within {} s", LEADER_TIMEOUT.as_secs())))
-        }
+        Err(_) => Err(Failure::unreachable(format!(
+            "no metadata leader answered within {} s",
+            LEADER_TIMEOUT.as_secs()
+        ))),
     }
 }
 
@@ -99,7 +108,8 @@ async fn ask_leader(dfs: &Dfs) -> Result<Status, Failure> {
 async fn ask_members(dfs: &Dfs, addresses: &[String]) -> Vec<Member> {
     let answers = ask(dfs, addresses).await.into_iter();
     let member = |answer: Answer| {
-        let (address, answer) = (answer.address, answer.result.ok());
+        let address = answer.address;
+        let answer = answer.result.ok();
         let reachable = answer.is_some();
         let answer = answer.unwrap_or_else(|| MetaStatusResponse {
             name: "?".into(),
@@ -107,7 +117,11 @@ async fn ask_members(dfs: &Dfs, addresses: &[String]) -> Vec<Member> {
             ..MetaStatusResponse::default()
         });
         // The node led last and has not learned yet that it lost the majority or that there is a new leader.
-        let role = if answer.role == "leader" { "isolated".into() } else { answer.role.clone() };
+        let role = if answer.role == "leader" {
+            "isolated".into()
+        } else {
+            answer.role.clone()
+        };
         let mut member = Member {
             reachable,
             role,
@@ -129,7 +143,10 @@ fn status_lines(status: &Status) -> Vec<String> {
     let mut lines = status.summary();
     lines.push(String::new());
     let mut facts = Table::bare(&[Align::Left, Align::Left]);
-    status.facts().into_iter().for_each(|(subject, words)| facts.row(vec![subject.into(), words]));
+    status
+        .facts()
+        .into_iter()
+        .for_each(|(subject, words)| facts.row(vec![subject.into(), words]));
     lines.extend(facts.lines());
     lines.push(String::new());
     let mut members = Table::new(&[
@@ -195,7 +212,11 @@ pub(super) fn nodes(context: &Context) -> Result<(), Failure> {
     }
     let mut lines = node_lines(&status.nodes);
     // A single working disk would only repeat the line of its node.
-    if status.nodes.iter().any(|node| node.disks.len() > 1 || node.disks.iter().any(|disk| disk.failed)) {
+    if status
+        .nodes
+        .iter()
+        .any(|node| node.disks.len() > 1 || node.disks.iter().any(|disk| disk.failed))
+    {
         lines.push(String::new());
         lines.extend(disk_lines(&status.nodes));
     }
@@ -222,7 +243,11 @@ fn disk_lines(nodes: &[Node]) -> Vec<String> {
                 bytes(disk.capacity_bytes),
                 percent(disk.used_bytes, disk.capacity_bytes).to_string(),
                 disk.chunk_count.to_string(),
-                if disk.failed { format!("FAILED: {reason}") } else { "works".into() },
+                if disk.failed {
+                    format!("FAILED: {reason}")
+                } else {
+                    "works".into()
+                },
             ]);
         }
     }

@@ -71,7 +71,12 @@ pub enum DevVerb {
 #[derive(Args, Clone, Debug)]
 pub struct Where {
     /// Directory of the cluster
-    #[arg(long, env = "DFS_DEV_DIR", value_name = "DIR", default_value = "./.dfs")]
+    #[arg(
+        long,
+        env = "DFS_DEV_DIR",
+        value_name = "DIR",
+        default_value = "./.dfs"
+    )]
     pub dir: PathBuf,
 }
 

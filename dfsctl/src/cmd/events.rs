@@ -72,7 +72,9 @@ impl FromStr for Since {
 }
 
 pub(super) fn run(context: &Context, args: &Events) -> Result<(), Failure> {
-    let limit = args.limit.unwrap_or(if args.since.is_some() { 0 } else { 100 });
+    let limit = args
+        .limit
+        .unwrap_or(if args.since.is_some() { 0 } else { 100 });
     context.with_dfs(async |dfs| {
         let since_ns = match args.since {
             None => 0,
@@ -87,7 +89,8 @@ pub(super) fn run(context: &Context, args: &Events) -> Result<(), Failure> {
             since_ns,
             newest,
         };
-        let (mut events, mut next) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut next = 0;
         if limit == 0 || limit > PAGE {
             loop {
                 let page = dfs.list_events(ask(next, false, PAGE)).await?;
@@ -98,31 +101,52 @@ pub(super) fn run(context: &Context, args: &Events) -> Result<(), Failure> {
                     break;
                 }
             }
-            let excess = if limit == 0 { 0 } else { events.len().saturating_sub(limit as usize) };
+            let excess = if limit == 0 {
+                0
+            } else {
+                events.len().saturating_sub(limit as usize)
+            };
             events.drain(..excess);
         } else {
             let page = dfs.list_events(ask(0, true, limit)).await?;
-            (events, next) = (page.events, page.next);
+            events = page.events;
+            next = page.next;
         }
         print(context, args.follow, &events)?;
-        if args.follow { follow(context, dfs, ask(next, false, PAGE)).await } else { Ok(()) }
+        if args.follow {
+            follow(context, dfs, ask(next, false, PAGE)).await
+        } else {
+            Ok(())
+        }
     })
 }
 
-async fn follow(context: &Context, dfs: &Dfs, mut request: ListEventsRequest) -> Result<(), Failure> {
+async fn follow(
+    context: &Context,
+    dfs: &Dfs,
+    mut request: ListEventsRequest,
+) -> Result<(), Failure> {
     // The leader must answer before the call times out.
     let wait = EVENT_WAIT_MAX.min(dfs.options().rpc_timeout / 2);
     request.wait_ms = u64::try_from(wait.as_millis()).unwrap_or(1000);
     let mut is_cut_off = false;
     loop {
-        match dfs.list_events(request.clone()).await.map_err(Failure::from) {
+        match dfs
+            .list_events(request.clone())
+            .await
+            .map_err(Failure::from)
+        {
             Ok(page) => {
                 if is_cut_off {
                     context.out.note("a metadata leader answers again");
                     is_cut_off = false;
                 }
                 if page.oldest > request.after + 1 && request.after > 0 {
-                    context.out.warn(format!("events {} to {} are gone", request.after + 1, page.oldest - 1));
+                    context.out.warn(format!(
+                        "events {} to {} are gone",
+                        request.after + 1,
+                        page.oldest - 1
+                    ));
                 }
                 request.after = page.next;
                 print(context, true, &page.events)?;
@@ -142,12 +166,18 @@ async fn follow(context: &Context, dfs: &Dfs, mut request: ListEventsRequest) ->
 
 fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), Failure> {
     if !context.out.json {
-        return context.out.lines(&events.iter().map(line).collect::<Vec<_>>());
+        return context
+            .out
+            .lines(&events.iter().map(line).collect::<Vec<_>>());
     }
     if is_stream {
-        return events.iter().try_for_each(|event| context.out.value(&event_json(event)));
+        return events
+            .iter()
+            .try_for_each(|event| context.out.value(&event_json(event)));
     }
-    context.out.value(&events.iter().map(event_json).collect::<Vec<_>>())
+    context
+        .out
+        .value(&events.iter().map(event_json).collect::<Vec<_>>())
 }
 
 fn severity(event: &Event) -> &'static str {
@@ -166,7 +196,12 @@ fn line(event: &Event) -> String {
     };
     let millis = event.time_ns.rem_euclid(1_000_000_000) / 1_000_000;
     let words = escape(event.text.as_bytes());
-    format!("{:>5}  {}.{millis:03}  {mark} {:<18}  {words}", event.number, utc(event.time_ns), event.kind)
+    format!(
+        "{:>5}  {}.{millis:03}  {mark} {:<18}  {words}",
+        event.number,
+        utc(event.time_ns),
+        event.kind
+    )
 }
 
 /// An event as JSON.

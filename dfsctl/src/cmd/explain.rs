@@ -100,7 +100,10 @@ impl Holder {
         let name = &self.node.name;
         match (self.answer, self.read) {
             (Some(answer), _) if answer > SLOW_THRESHOLD => {
-                format!("{name} took {} ms to answer: it or its network is busy", answer.as_millis())
+                format!(
+                    "{name} took {} ms to answer: it or its network is busy",
+                    answer.as_millis()
+                )
             }
             (_, read) => {
                 let ms = read.unwrap_or_default().as_millis();
@@ -111,7 +114,11 @@ impl Holder {
 }
 
 pub(super) fn run(context: &Context, args: &Explain) -> Result<(), Failure> {
-    if let Some(chunk) = args.path.to_str().and_then(|text| text.parse::<ChunkId>().ok()) {
+    if let Some(chunk) = args
+        .path
+        .to_str()
+        .and_then(|text| text.parse::<ChunkId>().ok())
+    {
         return explain_chunk(context, chunk);
     }
     let path = cluster_path(&args.path)?;
@@ -131,7 +138,10 @@ pub(super) fn run(context: &Context, args: &Explain) -> Result<(), Failure> {
                 context.out.lines(&picture.chunk_lines())?;
             }
         }
-        let not_well = picture.reasons.first().filter(|_| picture.verdict == "at-risk" || picture.verdict == "slow");
+        let not_well = picture
+            .reasons
+            .first()
+            .filter(|_| picture.verdict == "at-risk" || picture.verdict == "slow");
         picture.total.verdict(&check)?;
         match not_well {
             Some(reason) => Err(Failure::unhealthy(reason)),
@@ -141,8 +151,12 @@ pub(super) fn run(context: &Context, args: &Explain) -> Result<(), Failure> {
 }
 
 fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), Failure> {
-    let (found, names) =
-        context.with_dfs(async |dfs| Ok((dfs.find_chunks(&[chunk]).await?, repair::Names::ask(dfs).await?)))?;
+    let (found, names) = context.with_dfs(async |dfs| {
+        Ok((
+            dfs.find_chunks(&[chunk]).await?,
+            repair::Names::ask(dfs).await?,
+        ))
+    })?;
     let Some(known) = found.chunks.first() else {
         return Err(Failure::not_found(format!("no file has a chunk {chunk}"))
             .hint("it may have been deleted with its file; `dfsctl events` tells what happened to its copies"));
@@ -150,10 +164,14 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), Failure> {
     if context.out.json {
         return context.out.value(&repair::chunk_json(known));
     }
-    context.out.lines(&repair::chunk_lines(&found.chunks, &names))?;
+    context
+        .out
+        .lines(&repair::chunk_lines(&found.chunks, &names))?;
     let path = escape(&known.path);
     if !path.is_empty() {
-        context.out.note(format!("`dfsctl explain {path}` shows more about the file"));
+        context
+            .out
+            .note(format!("`dfsctl explain {path}` shows more about the file"));
     } else if found.more_paths {
         context.out.note(repair::MORE_PATHS);
     }
@@ -167,20 +185,36 @@ impl Picture {
             Some(Layout::Replicated { chunks, .. }) => &chunks[..],
             None => &[],
         };
-        chunks.iter().enumerate().filter(|(_, chunk)| !chunk.is_hole())
+        chunks
+            .iter()
+            .enumerate()
+            .filter(|(_, chunk)| !chunk.is_hole())
     }
 
     fn name_of(&self, id: NodeId) -> String {
         let known = self.nodes.iter().find(|holder| holder.node.id == id.0);
-        known.map_or_else(|| id.to_string(), |holder| escape(holder.node.name.as_bytes()))
+        known.map_or_else(
+            || id.to_string(),
+            |holder| escape(holder.node.name.as_bytes()),
+        )
     }
 
     fn chunk_lines(&self) -> Vec<String> {
-        let columns = [("INDEX", Align::Right), ("CHUNK", Align::Left), ("SIZE", Align::Right), ("ON", Align::Left)];
+        let columns = [
+            ("INDEX", Align::Right),
+            ("CHUNK", Align::Left),
+            ("SIZE", Align::Right),
+            ("ON", Align::Left),
+        ];
         let mut table = Table::new(&columns);
         for (index, chunk) in self.slots() {
             let nodes: Vec<String> = chunk.replicas.iter().map(|id| self.name_of(*id)).collect();
-            table.row(vec![index.to_string(), chunk.id.to_string(), bytes(chunk.length.into()), nodes.join(", ")]);
+            table.row(vec![
+                index.to_string(),
+                chunk.id.to_string(),
+                bytes(chunk.length.into()),
+                nodes.join(", "),
+            ]);
         }
         [vec![String::new()], table.lines()].concat()
     }
@@ -216,10 +250,14 @@ impl Picture {
         // Only the content of a file with several names may be listed under another path.
         let linked = Some(picture.attr.ino).filter(|_| picture.attr.nlink > 1);
         picture.earlier = trash::earlier(dfs, &whole, linked, EARLIER_MAX).await?;
-        let earlier = picture.earlier.iter().filter_map(|entry| FileId::from_slice(&entry.file_id));
+        let earlier = picture
+            .earlier
+            .iter()
+            .filter_map(|entry| FileId::from_slice(&entry.file_id));
         let versions: Vec<FileId> = picture.attr.file_id.into_iter().chain(earlier).collect();
         let users = dfs.file_users(picture.attr.ino, &versions).await?;
-        (picture.writers, picture.readers) = (users.writers, users.readers);
+        picture.writers = users.writers;
+        picture.readers = users.readers;
         if picture.attr.file_id.is_some() {
             picture.check_chunks(dfs, check, &status).await?;
         }
@@ -230,26 +268,50 @@ impl Picture {
     }
 
     /// Checks the copies of all chunks and the nodes that hold them.
-    async fn check_chunks(&mut self, dfs: &Dfs, check: &Check, status: &Status) -> Result<(), Failure> {
-        let (_, layout, _) = dfs.layout(self.attr.ino).await.on("cannot explain", &self.path)?;
+    async fn check_chunks(
+        &mut self,
+        dfs: &Dfs,
+        check: &Check,
+        status: &Status,
+    ) -> Result<(), Failure> {
+        let (_, layout, _) = dfs
+            .layout(self.attr.ino)
+            .await
+            .on("cannot explain", &self.path)?;
         let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
         let Layout::Replicated { chunks, .. } = &layout;
-        chunks.iter().flat_map(|chunk| &chunk.replicas).for_each(|node| *held.entry(*node).or_default() += 1);
-        let subject = Subject { path: self.path.clone(), ino: self.attr.ino };
+        chunks
+            .iter()
+            .flat_map(|chunk| &chunk.replicas)
+            .for_each(|node| *held.entry(*node).or_default() += 1);
+        let subject = Subject {
+            path: self.path.clone(),
+            ino: self.attr.ino,
+        };
         let total = &mut self.total;
-        let found = check.check(&[subject], |looked| total.add_looked(looked)).await?;
+        let found = check
+            .check(&[subject], |looked| total.add_looked(looked))
+            .await?;
         found.into_iter().for_each(|file| total.add_findings(file));
         let answers: BTreeMap<NodeId, Duration> = check.answer_times().into_iter().collect();
-        let reads: BTreeMap<NodeId, Duration> = check.read_times(&layout).await?.into_iter().collect();
+        let reads: BTreeMap<NodeId, Duration> =
+            check.read_times(&layout).await?.into_iter().collect();
         self.layout = Some(layout);
         let verified: BTreeMap<NodeId, i64> = check.verified().into_iter().collect();
         for node in &status.nodes {
             let id = NodeId(node.id);
             if let Some(copies) = held.get(&id) {
-                let (node, answer) = (node.clone(), answers.get(&id).copied());
+                let node = node.clone();
+                let answer = answers.get(&id).copied();
                 let verified_ns = verified.get(&id).copied().filter(|ns| *ns > 0);
                 let read = reads.get(&id).copied();
-                self.nodes.push(Holder { node, copies: *copies, answer, read, verified_ns });
+                self.nodes.push(Holder {
+                    node,
+                    copies: *copies,
+                    answer,
+                    read,
+                    verified_ns,
+                });
             }
         }
         Ok(())
@@ -257,24 +319,45 @@ impl Picture {
 
     /// Nodes that do not serve their copies although the file needs them.
     fn unwell(&self) -> impl Iterator<Item = &Holder> {
-        let Total { lost, unknown, unsure, under_replicated, .. } = self.total;
+        let Total {
+            lost,
+            unknown,
+            unsure,
+            under_replicated,
+            ..
+        } = self.total;
         // The copies of a dead node stay recorded in case it returns. Once they have been replaced, the node does not
         // matter.
         let lacks_copies = lost + unknown + unsure + under_replicated > 0;
-        self.nodes.iter().filter(move |holder| match holder.node.state.as_str() {
-            // A node in maintenance may be silent.
-            "suspect" => holder.node.maintenance_until_ns == 0,
-            "dead" => lacks_copies,
-            _ => false,
-        })
+        self.nodes
+            .iter()
+            .filter(move |holder| match holder.node.state.as_str() {
+                // A node in maintenance may be silent.
+                "suspect" => holder.node.maintenance_until_ns == 0,
+                "dead" => lacks_copies,
+                _ => false,
+            })
     }
 
     fn slow(&self) -> impl Iterator<Item = &Holder> {
-        self.nodes.iter().filter(|holder| holder.answer.max(holder.read).is_some_and(|took| took > SLOW_THRESHOLD))
+        self.nodes.iter().filter(|holder| {
+            holder
+                .answer
+                .max(holder.read)
+                .is_some_and(|took| took > SLOW_THRESHOLD)
+        })
     }
 
     fn verdict(&self) -> &'static str {
-        let Total { lost, unknown, unsure, under_replicated, missing_copies, corrupt_copies, .. } = self.total;
+        let Total {
+            lost,
+            unknown,
+            unsure,
+            under_replicated,
+            missing_copies,
+            corrupt_copies,
+            ..
+        } = self.total;
         if lost > 0 {
             "unavailable"
         } else if unknown > 0 {
@@ -293,7 +376,10 @@ impl Picture {
         let mut reasons = self.chunk_reasons(check);
         for Holder { node, copies, .. } in self.unwell() {
             let why = node.silence(status.settings.suspect_ms);
-            reasons.push(format!("{} with {copies} copies is {}: {why}", node.name, node.state));
+            reasons.push(format!(
+                "{} with {copies} copies is {}: {why}",
+                node.name, node.state
+            ));
         }
         reasons.extend(self.slow().map(Holder::slowness));
         if !status.meta.quorum {
@@ -302,7 +388,12 @@ impl Picture {
         if self.verdict() == "good" && self.attr.file_id.is_some() {
             reasons.push(match self.total.looked.chunks {
                 0 => "it has no chunk".to_owned(),
-                n => format!("{} with {} {} each", counted(n, "chunk"), check.wanted(), copies_word(check)),
+                n => format!(
+                    "{} with {} {} each",
+                    counted(n, "chunk"),
+                    check.wanted(),
+                    copies_word(check)
+                ),
             });
         }
         reasons
@@ -310,13 +401,25 @@ impl Picture {
 
     /// The problems of the chunks and their copies.
     fn chunk_reasons(&self, check: &Check) -> Vec<String> {
-        let Total { lost, unknown, unsure, under_replicated, missing_copies, corrupt_copies, .. } = self.total;
+        let Total {
+            lost,
+            unknown,
+            unsure,
+            under_replicated,
+            missing_copies,
+            corrupt_copies,
+            ..
+        } = self.total;
         let mut reasons = Vec::new();
         if self.attr.file_id.is_none() {
-            reasons.push("it has no published content yet: its writer has not closed it".to_owned());
+            reasons
+                .push("it has no published content yet: its writer has not closed it".to_owned());
         }
         if lost > 0 {
-            reasons.push(format!("{} without any good copy: reading there fails with EIO", counted(lost, "chunk")));
+            reasons.push(format!(
+                "{} without any good copy: reading there fails with EIO",
+                counted(lost, "chunk")
+            ));
         }
         if unknown > 0 {
             let unknown = counted(unknown, "chunk");
@@ -327,10 +430,15 @@ impl Picture {
         }
         if unsure > 0 {
             let unsure = counted(unsure, "chunk");
-            reasons.push(format!("{unsure} may lack copies: not all of their nodes could be asked"));
+            reasons.push(format!(
+                "{unsure} may lack copies: not all of their nodes could be asked"
+            ));
         }
         if under_replicated > 0 {
-            reasons.push(format!("{} with too few good copies", counted(under_replicated, "chunk")));
+            reasons.push(format!(
+                "{} with too few good copies",
+                counted(under_replicated, "chunk")
+            ));
         }
         if missing_copies + corrupt_copies > 0 {
             reasons
@@ -341,7 +449,13 @@ impl Picture {
 
     /// What the user can do about it.
     fn advice(&self, check: &Check) -> Vec<String> {
-        let Total { lost, unknown, missing_copies, corrupt_copies, .. } = self.total;
+        let Total {
+            lost,
+            unknown,
+            missing_copies,
+            corrupt_copies,
+            ..
+        } = self.total;
         let mut advice: Vec<String> = Vec::new();
         if lost > 0 {
             advice
@@ -356,84 +470,189 @@ impl Picture {
             advice.push("`--verify` tells whether these copies are good".into());
         }
         // Without a good copy there is nothing to replace the others with.
-        let has_source = |f: &Finding| f.health != ChunkHealth::Lost && !(f.missing.is_empty() && f.corrupt.is_empty());
-        let is_repaired = lost == 0 || self.total.findings.iter().any(|(_, finding)| has_source(finding));
+        let has_source = |f: &Finding| {
+            f.health != ChunkHealth::Lost && !(f.missing.is_empty() && f.corrupt.is_empty())
+        };
+        let is_repaired = lost == 0
+            || self
+                .total
+                .findings
+                .iter()
+                .any(|(_, finding)| has_source(finding));
         if missing_copies + corrupt_copies > 0 && is_repaired {
-            let these = if lost > 0 { "those of chunks with a good copy" } else { "these copies" };
-            advice.push(format!("{these} were reported and are being replaced: `dfsctl status` shows the repair"));
+            let these = if lost > 0 {
+                "those of chunks with a good copy"
+            } else {
+                "these copies"
+            };
+            advice.push(format!(
+                "{these} were reported and are being replaced: `dfsctl status` shows the repair"
+            ));
         }
-        let or = if lost > 0 { "" } else { ", or let repair replace its copies" };
-        advice.extend(self.unwell().map(|holder| format!("start {} again{or}", holder.node.name)));
+        let or = if lost > 0 {
+            ""
+        } else {
+            ", or let repair replace its copies"
+        };
+        advice.extend(
+            self.unwell()
+                .map(|holder| format!("start {} again{or}", holder.node.name)),
+        );
         advice
     }
 
     fn readers_of<'a>(&'a self, version: &'a [u8]) -> impl Iterator<Item = &'a FileReader> {
-        self.readers.iter().filter(move |reader| reader.file_id == version)
+        self.readers
+            .iter()
+            .filter(move |reader| reader.file_id == version)
     }
 
     fn lines(&self, check: &Check) -> Vec<String> {
         let mut lines = vec![format!("/{}: {}", escape(&self.path), self.verdict)];
-        lines.extend(self.reasons.iter().map(|reason| format!("  - {}", escape(reason.as_bytes()))));
-        lines.extend(self.advice.iter().map(|advice| format!("  > {}", escape(advice.as_bytes()))));
+        lines.extend(
+            self.reasons
+                .iter()
+                .map(|reason| format!("  - {}", escape(reason.as_bytes()))),
+        );
+        lines.extend(
+            self.advice
+                .iter()
+                .map(|advice| format!("  > {}", escape(advice.as_bytes()))),
+        );
         lines.push(String::new());
         let mut facts = Table::bare(&[Align::Left, Align::Left]);
         let mut row = |key: &str, value: String| facts.row(vec![key.into(), value]);
-        row("inode", format!("{}, {}", self.attr.ino, counted(u64::from(self.attr.nlink), "name")));
-        row("size", format!("{} ({})", self.attr.size, bytes(self.attr.size)));
+        row(
+            "inode",
+            format!(
+                "{}, {}",
+                self.attr.ino,
+                counted(u64::from(self.attr.nlink), "name")
+            ),
+        );
+        row(
+            "size",
+            format!("{} ({})", self.attr.size, bytes(self.attr.size)),
+        );
         row("modified", format!("{} UTC", utc(self.attr.mtime_ns)));
-        if let (Some(id), Some(Layout::Replicated { chunk_size, chunks, .. })) = (self.attr.file_id, &self.layout) {
+        if let (
+            Some(id),
+            Some(Layout::Replicated {
+                chunk_size, chunks, ..
+            }),
+        ) = (self.attr.file_id, &self.layout)
+        {
             row(
                 "version",
-                format!("{id}, {} of {}", counted(chunks.len() as u64, "chunk"), bytes(u64::from(*chunk_size))),
+                format!(
+                    "{id}, {} of {}",
+                    counted(chunks.len() as u64, "chunk"),
+                    bytes(u64::from(*chunk_size))
+                ),
             );
         }
         for writer in &self.writers {
             let client = escape(writer.client.as_bytes());
             let since = utc(writer.opened_ns);
-            row("writer", format!("{client} (session {}) since {since} UTC", writer.session_id));
+            row(
+                "writer",
+                format!("{client} (session {}) since {since} UTC", writer.session_id),
+            );
         }
         for reader in self.readers_of(self.attr.file_id.as_ref().map_or(&[], |id| id.as_bytes())) {
-            row("reader", format!("{} (session {})", escape(reader.client.as_bytes()), reader.session_id));
+            row(
+                "reader",
+                format!(
+                    "{} (session {})",
+                    escape(reader.client.as_bytes()),
+                    reader.session_id
+                ),
+            );
         }
         for entry in self.earlier.iter().take(EARLIER_SHOWN) {
-            let (size, reason, at) = (bytes(entry.size), trash::reason(entry), utc(entry.at_ns));
+            let size = bytes(entry.size);
+            let reason = trash::reason(entry);
+            let at = utc(entry.at_ns);
             let open = match self.readers_of(&entry.file_id).count() {
                 0 => String::new(),
                 n => format!(", open in {}", counted(n as u64, "client")),
             };
-            row("earlier", format!("{}, {size}, {reason} {at} UTC{open}", hex(&entry.file_id)));
+            row(
+                "earlier",
+                format!("{}, {size}, {reason} {at} UTC{open}", hex(&entry.file_id)),
+            );
         }
         if let Some(more @ 1..) = self.earlier.len().checked_sub(EARLIER_SHOWN) {
-            row("", format!("and {more} more: `dfsctl trash list --prefix /{}`", escape(&self.path)));
+            row(
+                "",
+                format!(
+                    "and {more} more: `dfsctl trash list --prefix /{}`",
+                    escape(&self.path)
+                ),
+            );
         }
         lines.extend(facts.lines());
         if !self.nodes.is_empty() {
             lines.push(String::new());
             lines.extend(self.node_lines());
         }
-        let shown = self.total.findings.iter().filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
+        let shown = self
+            .total
+            .findings
+            .iter()
+            .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
         for (_, finding) in shown {
-            lines.push(format!("chunk {} ({}): {}", finding.index, finding.chunk, finding_words(check, finding)));
+            lines.push(format!(
+                "chunk {} ({}): {}",
+                finding.index,
+                finding.chunk,
+                finding_words(check, finding)
+            ));
         }
         for (name, state, error) in check.not_asked() {
-            lines.push(format!("could not ask {} ({state}): {}", escape(name.as_bytes()), escape(error.as_bytes())));
+            lines.push(format!(
+                "could not ask {} ({state}): {}",
+                escape(name.as_bytes()),
+                escape(error.as_bytes())
+            ));
         }
         lines
     }
 
     fn node_lines(&self) -> Vec<String> {
-        let columns =
-            [("STORAGE", Align::Left), ("STATE", Align::Left), ("SILENT", Align::Right), ("COPIES", Align::Right)];
-        let more =
-            [("ANSWERED IN", Align::Right), ("BLOCK READ IN", Align::Right), ("LAST VERIFIED (UTC)", Align::Left)];
+        let columns = [
+            ("STORAGE", Align::Left),
+            ("STATE", Align::Left),
+            ("SILENT", Align::Right),
+            ("COPIES", Align::Right),
+        ];
+        let more = [
+            ("ANSWERED IN", Align::Right),
+            ("BLOCK READ IN", Align::Right),
+            ("LAST VERIFIED (UTC)", Align::Left),
+        ];
         let mut table = Table::new(&[&columns[..], &more].concat());
         let time = |took: &Option<Duration>| {
-            took.map_or_else(|| "-".into(), |took| format!("{:.1} ms", took.as_secs_f64() * 1000.0))
+            took.map_or_else(
+                || "-".into(),
+                |took| format!("{:.1} ms", took.as_secs_f64() * 1000.0),
+            )
         };
-        for Holder { node, copies, answer, read, verified_ns } in &self.nodes {
+        for Holder {
+            node,
+            copies,
+            answer,
+            read,
+            verified_ns,
+        } in &self.nodes
+        {
             table.row(vec![
                 escape(node.name.as_bytes()),
-                if node.state == "alive" { node.state.clone() } else { node.state.to_uppercase() },
+                if node.state == "alive" {
+                    node.state.clone()
+                } else {
+                    node.state.to_uppercase()
+                },
                 seconds(node.silent_ms),
                 copies.to_string(),
                 time(answer),
@@ -448,7 +667,9 @@ impl Picture {
         let mut object = Map::new();
         json_name(&mut object, "path", &[b"/", self.path.as_slice()].concat());
         let holes = match &self.layout {
-            Some(Layout::Replicated { chunks, .. }) => chunks.iter().filter(|chunk| chunk.is_hole()).count(),
+            Some(Layout::Replicated { chunks, .. }) => {
+                chunks.iter().filter(|chunk| chunk.is_hole()).count()
+            }
             None => 0,
         };
         let writer = |writer: &FileWriter| {
@@ -457,8 +678,13 @@ impl Picture {
                 "publications": writer.publications, "chunks": writer.chunks,
             })
         };
-        let current = self.attr.file_id.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
-        let reader = |reader: &FileReader| json!({ "client": reader.client, "session": reader.session_id });
+        let current = self
+            .attr
+            .file_id
+            .map(|id| id.as_bytes().to_vec())
+            .unwrap_or_default();
+        let reader =
+            |reader: &FileReader| json!({ "client": reader.client, "session": reader.session_id });
         let earlier = |entry: &TrashEntry| {
             json!({
                 "file_id": hex(&entry.file_id), "size": entry.size, "reason": trash::reason(entry), "at_ns": entry.at_ns,

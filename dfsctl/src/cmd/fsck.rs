@@ -110,8 +110,13 @@ impl Total {
         }
         let faults = self.under_replicated + self.missing_copies + self.corrupt_copies;
         if self.unknown > 0 && names.is_empty() {
-            let message = format!("{} whose only copies are not recorded", counted(self.unknown, "chunk"));
-            return Err(Failure::incomplete(message).hint("`--verify` tells whether these copies are good"));
+            let message = format!(
+                "{} whose only copies are not recorded",
+                counted(self.unknown, "chunk")
+            );
+            return Err(
+                Failure::incomplete(message).hint("`--verify` tells whether these copies are good")
+            );
         }
         if self.unknown > 0 {
             let chunks = counted(self.unknown, "chunk");
@@ -122,7 +127,9 @@ impl Total {
             .hint("start these nodes"));
         }
         // The copies of a dead node do not count anyway, so its silence leaves nothing uncertain.
-        let silent = not_asked.iter().filter(|(_, state, _)| *state != NodeState::Dead);
+        let silent = not_asked
+            .iter()
+            .filter(|(_, state, _)| *state != NodeState::Dead);
         let names: Vec<_> = silent.map(|(name, ..)| name.as_str()).collect();
         if faults == 0 && (self.unsure > 0 || !names.is_empty()) {
             let unsure = if self.unsure > 0 {
@@ -140,7 +147,8 @@ impl Total {
                 self.missing_copies,
                 self.corrupt_copies
             );
-            return Err(Failure::unhealthy(message).hint("it was reported; `dfsctl wait healthy` waits for the repair"));
+            return Err(Failure::unhealthy(message)
+                .hint("it was reported; `dfsctl wait healthy` waits for the repair"));
         }
         Ok(())
     }
@@ -156,7 +164,9 @@ pub(super) fn run(context: &Context, args: &Fsck) -> Result<(), Failure> {
         bar.0.finish_and_clear();
         done?;
         if context.out.json {
-            context.out.value(&report_json(&path, args.verify, &check, &total))?;
+            context
+                .out
+                .value(&report_json(&path, args.verify, &check, &total))?;
         } else {
             context.out.lines(&lines(&check, &total, args.verify))?;
         }
@@ -164,14 +174,31 @@ pub(super) fn run(context: &Context, args: &Fsck) -> Result<(), Failure> {
     })
 }
 
-async fn walk(dfs: &Dfs, path: &[u8], check: &Check, total: &mut Total, bar: &Bar) -> Result<(), Failure> {
+async fn walk(
+    dfs: &Dfs,
+    path: &[u8],
+    check: &Check,
+    total: &mut Total,
+    bar: &Bar,
+) -> Result<(), Failure> {
     let attr = dfs.resolve(path).await.on("cannot check", path)?;
     if attr.kind != FileKind::Directory {
-        let subject = Subject { path: path.to_vec(), ino: attr.ino };
-        let subjects = if attr.kind == FileKind::File { vec![subject] } else { vec![] };
+        let subject = Subject {
+            path: path.to_vec(),
+            ino: attr.ino,
+        };
+        let subjects = if attr.kind == FileKind::File {
+            vec![subject]
+        } else {
+            vec![]
+        };
         return check_some(&subjects, check, total, bar).await;
     }
-    let prefix = if path.is_empty() { vec![] } else { [path, b"/"].concat() };
+    let prefix = if path.is_empty() {
+        vec![]
+    } else {
+        [path, b"/"].concat()
+    };
     let mut after = vec![];
     loop {
         let page = dfs.list_files(&prefix, &after, PAGE).await?;
@@ -180,8 +207,12 @@ async fn walk(dfs: &Dfs, path: &[u8], check: &Check, total: &mut Total, bar: &Ba
             ino: file.attr.ino,
         };
         // Links and special files have no chunks.
-        let subjects: Vec<Subject> =
-            page.files.iter().filter(|file| file.attr.kind == FileKind::File).map(subject).collect();
+        let subjects: Vec<Subject> = page
+            .files
+            .iter()
+            .filter(|file| file.attr.kind == FileKind::File)
+            .map(subject)
+            .collect();
         check_some(&subjects, check, total, bar).await?;
         match page.files.last() {
             Some(last) if !page.end => after.clone_from(&last.path),
@@ -190,7 +221,12 @@ async fn walk(dfs: &Dfs, path: &[u8], check: &Check, total: &mut Total, bar: &Ba
     }
 }
 
-async fn check_some(subjects: &[Subject], check: &Check, total: &mut Total, bar: &Bar) -> Result<(), Failure> {
+async fn check_some(
+    subjects: &[Subject],
+    check: &Check,
+    total: &mut Total,
+    bar: &Bar,
+) -> Result<(), Failure> {
     let found = check
         .check(subjects, |looked| {
             total.add_looked(looked);
@@ -209,14 +245,22 @@ impl Bar {
         if !context.out.shows_progress() {
             return Self(ProgressBar::hidden());
         }
-        let status = if is_whole { dfs.cluster_status().await.ok() } else { None };
-        let total = status.and_then(|status| status.chunks).map(|chunks| chunks.total);
+        let status = if is_whole {
+            dfs.cluster_status().await.ok()
+        } else {
+            None
+        };
+        let total = status
+            .and_then(|status| status.chunks)
+            .map(|chunks| chunks.total);
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10));
         let template = match total {
             Some(_) => "{msg} {wide_bar} {pos}/{len} chunks {per_sec} ETA {eta}",
             None => "{msg} {spinner} {pos} chunks {per_sec}",
         };
-        bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
+        bar.set_style(
+            ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()),
+        );
         bar.enable_steady_tick(Duration::from_millis(500));
         Self(bar)
     }
@@ -238,17 +282,28 @@ pub(super) fn health_word(health: ChunkHealth) -> &'static str {
 
 /// How to call the copies: only copies that were read are known to be good.
 pub(super) fn copies_word(check: &Check) -> &'static str {
-    if check.verifies() { "good copies" } else { "copies found" }
+    if check.verifies() {
+        "good copies"
+    } else {
+        "copies found"
+    }
 }
 
 /// Describes a finding.
 pub(super) fn finding_words(check: &Check, finding: &Finding) -> String {
     let mut parts = vec![match finding.health {
         ChunkHealth::Lost => "NO GOOD COPY".to_owned(),
-        ChunkHealth::Unknown if finding.not_asked.is_empty() => "only copies that are not recorded".to_owned(),
+        ChunkHealth::Unknown if finding.not_asked.is_empty() => {
+            "only copies that are not recorded".to_owned()
+        }
         ChunkHealth::Unknown => "no good copy found, not all could be asked".to_owned(),
         ChunkHealth::Unsure | ChunkHealth::UnderReplicated => {
-            format!("{} of {} {}", finding.good.len(), check.wanted(), copies_word(check))
+            format!(
+                "{} of {} {}",
+                finding.good.len(),
+                check.wanted(),
+                copies_word(check)
+            )
         }
         ChunkHealth::Full => format!("{} {}", finding.good.len(), copies_word(check)),
     }];
@@ -268,19 +323,43 @@ fn lines(check: &Check, total: &Total, verified: bool) -> Vec<String> {
     let mut lines = Vec::new();
     // Chunks whose only finding is an unrecorded copy are not listed, only counted: the next inventory records the
     // copy.
-    let shown = total.findings.iter().filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
+    let shown = total
+        .findings
+        .iter()
+        .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
     for (path, finding) in shown {
         let words = finding_words(check, finding);
-        lines.push(format!("/{} chunk {} ({}): {words}", escape(path), finding.index, finding.chunk));
+        lines.push(format!(
+            "/{} chunk {} ({}): {words}",
+            escape(path),
+            finding.index,
+            finding.chunk
+        ));
     }
     if total.left_out > 0 {
-        lines.push(format!("... and {}", counted(total.left_out, "more finding")));
+        lines.push(format!(
+            "... and {}",
+            counted(total.left_out, "more finding")
+        ));
     }
     for (name, state, error) in check.not_asked() {
-        lines.push(format!("could not ask {} ({state}): {}", escape(name.as_bytes()), escape(error.as_bytes())));
+        lines.push(format!(
+            "could not ask {} ({state}): {}",
+            escape(name.as_bytes()),
+            escape(error.as_bytes())
+        ));
     }
-    let how = if verified { "verified on the nodes" } else { "found on the nodes" };
-    let Looked { files, chunks, copies, bytes: size } = total.looked;
+    let how = if verified {
+        "verified on the nodes"
+    } else {
+        "found on the nodes"
+    };
+    let Looked {
+        files,
+        chunks,
+        copies,
+        bytes: size,
+    } = total.looked;
     lines.push(format!(
         "{}, {} ({}), {} {how}: {} lost, {} unknown, {} unsure, {} under-replicated; copies: {} missing, {} corrupt, {} not recorded",
         counted(files, "file"),

@@ -119,7 +119,11 @@ pub struct Backup {
 #[derive(Args, Debug)]
 pub struct Restore {
     /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise HOST:PORT
-    #[arg(value_name = "OPTION", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "OPTION",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     pub options: Vec<OsString>,
 }
 
@@ -150,16 +154,27 @@ pub(super) fn run(context: &Context, args: &Meta) -> Result<(), Failure> {
             if context.out.json {
                 return context.out.value(&json!({ "applied_index": index }));
             }
-            context.out.line(format!("the leader's snapshot covers the log up to entry {index}"))
+            context.out.line(format!(
+                "the leader's snapshot covers the log up to entry {index}"
+            ))
         }
         MetaVerb::Add(Add { name, address }) => change::add(context, name, address, None),
-        MetaVerb::Replace(Replace { old, name, address }) => change::add(context, name, address, Some(old)),
+        MetaVerb::Replace(Replace { old, name, address }) => {
+            change::add(context, name, address, Some(old))
+        }
         MetaVerb::Remove(Remove { name }) => change::remove(context, name),
-        MetaVerb::TransferLeader(TransferLeader { to }) => change::transfer_leader(context, to.as_deref()),
+        MetaVerb::TransferLeader(TransferLeader { to }) => {
+            change::transfer_leader(context, to.as_deref())
+        }
         MetaVerb::Backup(Backup { file, verify: true }) => backup::verify(context, file),
-        MetaVerb::Backup(Backup { file, verify: false }) => backup::backup(context, file),
+        MetaVerb::Backup(Backup {
+            file,
+            verify: false,
+        }) => backup::backup(context, file),
         MetaVerb::Restore(Restore { options }) => backup::restore(context.out, options),
-        MetaVerb::RestoreFinish(RestoreFinish { dry_run, yes }) => backup::restore_finish(context, *dry_run, *yes),
+        MetaVerb::RestoreFinish(RestoreFinish { dry_run, yes }) => {
+            backup::restore_finish(context, *dry_run, *yes)
+        }
     }
 }
 
@@ -181,7 +196,9 @@ fn status(context: &Context) -> Result<(), Failure> {
         Ok(answers)
     })?;
     if context.out.json {
-        context.out.value(&answers.iter().map(answer_json).collect::<Vec<_>>())?;
+        context
+            .out
+            .value(&answers.iter().map(answer_json).collect::<Vec<_>>())?;
     } else {
         context.out.lines(&lines(&answers))?;
     }
@@ -191,10 +208,18 @@ fn status(context: &Context) -> Result<(), Failure> {
     }
     let serves = |node: &MetaStatusResponse| {
         let voters = node.members.iter().filter(|member| member.voter).count();
-        let up = node.members.iter().filter(|member| member.voter && (member.reachable || member.leader)).count();
+        let up = node
+            .members
+            .iter()
+            .filter(|member| member.voter && (member.reachable || member.leader))
+            .count();
         node.role == "leader" && up * 2 > voters
     };
-    if !answers.iter().filter_map(|answer| answer.result.as_ref().ok()).any(serves) {
+    if !answers
+        .iter()
+        .filter_map(|answer| answer.result.as_ref().ok())
+        .any(serves)
+    {
         return Err(Failure::unhealthy("no metadata node leads a majority, so nothing is served")
             .hint("start the metadata nodes that are down, with their data directories; a second after a majority is up, one of them becomes the leader. A new cluster also needs the one with the lowest number"));
     }
@@ -206,7 +231,8 @@ pub(super) async fn ask(dfs: &Dfs, addresses: &[String]) -> Vec<Answer> {
     let calls: Vec<_> = addresses
         .iter()
         .map(|address| {
-            let (dfs, address) = (dfs.clone(), address.clone());
+            let dfs = dfs.clone();
+            let address = address.clone();
             tokio::spawn(async move {
                 let result = dfs.meta_status(&address).await;
                 Answer { address, result }
@@ -222,7 +248,9 @@ pub(super) async fn ask(dfs: &Dfs, addresses: &[String]) -> Vec<Answer> {
 
 fn answer_json(answer: &Answer) -> Value {
     match &answer.result {
-        Err(error) => json!({ "address": answer.address, "reachable": false, "error": error.to_string() }),
+        Err(error) => {
+            json!({ "address": answer.address, "reachable": false, "error": error.to_string() })
+        }
         Ok(node) => json!({
             "address": answer.address,
             "reachable": true,
@@ -272,27 +300,49 @@ fn member_json(member: &MetaMember, by_leader: bool) -> Value {
 
 /// The leader's view of the membership, as far as it adds to the answers of the nodes.
 fn membership_lines(answers: &[Answer]) -> Vec<String> {
-    let nodes = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
+    let nodes = answers
+        .iter()
+        .filter_map(|answer| answer.result.as_ref().ok());
     // A former leader that is cut off from the others does not know of the next one.
-    let leader = nodes.filter(|node| node.role == "leader").max_by_key(|node| (node.epoch, node.term));
-    let Some(leader) = leader else { return vec!["no metadata node leads".into()] };
+    let leader = nodes
+        .filter(|node| node.role == "leader")
+        .max_by_key(|node| (node.epoch, node.term));
+    let Some(leader) = leader else {
+        return vec!["no metadata node leads".into()];
+    };
     let voters = leader.members.iter().filter(|member| member.voter).count();
-    let up = leader.members.iter().filter(|member| member.voter && member.reachable).count();
+    let up = leader
+        .members
+        .iter()
+        .filter(|member| member.voter && member.reachable)
+        .count();
     let mut lines = vec![match up.checked_sub(voters / 2 + 1) {
         Some(spare) => {
-            format!("{up} of {voters} voters answer the leader; {spare} more may fail without stopping the cluster")
+            format!(
+                "{up} of {voters} voters answer the leader; {spare} more may fail without stopping the cluster"
+            )
         }
-        None => format!("{up} of {voters} voters answer, not a majority: the cluster is down until more are back"),
+        None => format!(
+            "{up} of {voters} voters answer, not a majority: the cluster is down until more are back"
+        ),
     }];
     for member in leader.members.iter().filter(|member| !member.voter) {
-        let (name, lag) = (escape(member.name.as_bytes()), member.lag);
+        let name = escape(member.name.as_bytes());
+        let lag = member.lag;
         lines.push(format!(
             "{name} has no vote yet and is {lag} entries behind: `dfsctl meta add` it again, or `dfsctl meta remove` it"
         ));
     }
     if let Some(restored) = &leader.restored {
-        let how = if restored.rescued { "rescued" } else { "restored from a backup" };
-        lines.push(format!("the metadata was {how}: it is as of {} UTC", utc(restored.as_of_ns)));
+        let how = if restored.rescued {
+            "rescued"
+        } else {
+            "restored from a backup"
+        };
+        lines.push(format!(
+            "the metadata was {how}: it is as of {} UTC",
+            utc(restored.as_of_ns)
+        ));
         lines.push(format!(
             "{} copies of unknown chunks are kept on storage nodes; `dfsctl meta restore-finish` lets them be deleted",
             restored.unknown_chunks
@@ -320,21 +370,45 @@ fn lines(answers: &[Answer]) -> Vec<String> {
         let address = escape(answer.address.as_bytes());
         match &answer.result {
             Err(error) => {
-                table.row(["?", &address, "NOT REACHABLE", "", "", "", "", "", "", "", ""].map(String::from).to_vec());
+                table.row(
+                    [
+                        "?",
+                        &address,
+                        "NOT REACHABLE",
+                        "",
+                        "",
+                        "",
+                        "",
+                        "",
+                        "",
+                        "",
+                        "",
+                    ]
+                    .map(String::from)
+                    .to_vec(),
+                );
                 errors.push(format!("{address}: {error}"));
             }
             Ok(node) => table.row(vec![
                 escape(node.name.as_bytes()),
                 address,
                 node.role.clone(),
-                if node.leader.is_empty() { "none".into() } else { escape(node.leader.as_bytes()) },
+                if node.leader.is_empty() {
+                    "none".into()
+                } else {
+                    escape(node.leader.as_bytes())
+                },
                 node.term.to_string(),
                 node.last_log_index.to_string(),
                 node.applied_index.to_string(),
                 node.snapshot_index.to_string(),
                 node.purged_index.to_string(),
                 bytes(node.log_disk_bytes),
-                if node.disk_bytes == 0 { "?".into() } else { bytes(node.disk_free_bytes) },
+                if node.disk_bytes == 0 {
+                    "?".into()
+                } else {
+                    bytes(node.disk_free_bytes)
+                },
             ]),
         }
     }
@@ -342,7 +416,12 @@ fn lines(answers: &[Answer]) -> Vec<String> {
     lines.extend(errors);
     lines.push(String::new());
     lines.extend(membership_lines(answers));
-    lines.extend(releases::lines(&answers.iter().filter_map(|answer| answer.result.as_ref().ok()).collect::<Vec<_>>()));
+    lines.extend(releases::lines(
+        &answers
+            .iter()
+            .filter_map(|answer| answer.result.as_ref().ok())
+            .collect::<Vec<_>>(),
+    ));
     lines
 }
 
@@ -353,13 +432,29 @@ mod tests {
     #[test]
     fn the_leader_with_the_highest_term_tells_how_many_voters_answer() {
         let leader = |term, reachable: &[bool]| {
-            let member = |reachable: &bool| MetaMember { voter: true, reachable: *reachable, ..MetaMember::default() };
+            let member = |reachable: &bool| MetaMember {
+                voter: true,
+                reachable: *reachable,
+                ..MetaMember::default()
+            };
             let members = reachable.iter().map(member).collect();
-            let node = MetaStatusResponse { role: "leader".into(), term, members, ..MetaStatusResponse::default() };
-            Answer { address: String::new(), result: Ok(node) }
+            let node = MetaStatusResponse {
+                role: "leader".into(),
+                term,
+                members,
+                ..MetaStatusResponse::default()
+            };
+            Answer {
+                address: String::new(),
+                result: Ok(node),
+            }
         };
-        let expected = ["2 of 3 voters answer the leader; 0 more may fail without stopping the cluster"];
-        let mut answers = [leader(5, &[true, false, false]), leader(6, &[false, true, true])];
+        let expected =
+            ["2 of 3 voters answer the leader; 0 more may fail without stopping the cluster"];
+        let mut answers = [
+            leader(5, &[true, false, false]),
+            leader(6, &[false, true, true]),
+        ];
         assert_eq!(membership_lines(&answers), expected);
         answers.reverse();
         assert_eq!(membership_lines(&answers), expected);

@@ -15,7 +15,9 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::mounts::{self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Mounted, Report, Upgraded};
+use dfs_client::mounts::{
+    self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Mounted, Report, Upgraded,
+};
 use dfs_common::units::Span;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -43,8 +45,11 @@ const KEEP_ALIVE: &str = "its process is storing what programs have written, so 
 /// Interval between checks whether a new process has taken over a mount.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// What the socket of a process that dies answers.
-const HUNG_UP: [io::ErrorKind; 3] =
-    [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
+const HUNG_UP: [io::ErrorKind; 3] = [
+    io::ErrorKind::UnexpectedEof,
+    io::ErrorKind::ConnectionReset,
+    io::ErrorKind::BrokenPipe,
+];
 /// Most operations of a mount that `status` prints.
 const OPERATIONS_SHOWN: usize = 20;
 
@@ -110,7 +115,10 @@ pub struct Abort {
 }
 
 pub(super) fn run(context: &Context, args: &Mount) -> Result<(), Failure> {
-    let dirs = args.run_dir.clone().map_or_else(mounts::run_dirs, |dir| vec![dir]);
+    let dirs = args
+        .run_dir
+        .clone()
+        .map_or_else(mounts::run_dirs, |dir| vec![dir]);
     match &args.verb {
         MountVerb::List => list(context, &dirs),
         MountVerb::Status(args) => status(context, &dirs, args),
@@ -170,16 +178,20 @@ impl State {
 
 /// Mounts in the order of the mount table. Bind mounts of the same file system are listed once.
 fn find(path: Option<&Path>) -> Result<Vec<Mounted>, Failure> {
-    let mut all = mounts::mounted().map_err(|error| Failure::io("cannot read the table of mounts", &error))?;
+    let mut all = mounts::mounted()
+        .map_err(|error| Failure::io("cannot read the table of mounts", &error))?;
     if let Some(path) = path {
         // Not with `canonicalize`, which would access the mount and could hang.
-        let full = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
+        let full =
+            std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
         all.retain(|mounted| mounted.path == full);
         // If several file systems are mounted on a path, only the last one is visible.
         all.drain(..all.len().saturating_sub(1));
         if all.is_empty() {
-            return Err(Failure::not_found(format!("{} is not a dfs mount", full.display()))
-                .hint("give the path as `dfsctl mount list` shows it"));
+            return Err(
+                Failure::not_found(format!("{} is not a dfs mount", full.display()))
+                    .hint("give the path as `dfsctl mount list` shows it"),
+            );
         }
     }
     let mut seen = std::collections::BTreeSet::new();
@@ -189,7 +201,11 @@ fn find(path: Option<&Path>) -> Result<Vec<Mounted>, Failure> {
 
 /// Sends a question over the socket of a mount and returns the answer. If the process of the mount has ended, waits for
 /// the next one.
-async fn ask<T: DeserializeOwned>(dirs: &[PathBuf], mounted: &Mounted, question: &str) -> Result<T, State> {
+async fn ask<T: DeserializeOwned>(
+    dirs: &[PathBuf],
+    mounted: &Mounted,
+    question: &str,
+) -> Result<T, State> {
     let end = Instant::now() + ANSWER_TIMEOUT;
     loop {
         match ask_once(dirs, mounted, question).await {
@@ -199,9 +215,14 @@ async fn ask<T: DeserializeOwned>(dirs: &[PathBuf], mounted: &Mounted, question:
     }
 }
 
-async fn ask_once<T: DeserializeOwned>(dirs: &[PathBuf], mounted: &Mounted, question: &str) -> Result<T, State> {
+async fn ask_once<T: DeserializeOwned>(
+    dirs: &[PathBuf],
+    mounted: &Mounted,
+    question: &str,
+) -> Result<T, State> {
     let sockets = dirs.iter().map(|dir| mounts::socket(dir, mounted.device));
-    let mut trouble = State::Unknown("no status socket was found for it; check --run-dir".to_owned());
+    let mut trouble =
+        State::Unknown("no status socket was found for it; check --run-dir".to_owned());
     for path in sockets {
         let mut stream = match UnixStream::connect(&path).await {
             Ok(stream) => stream,
@@ -222,12 +243,19 @@ async fn ask_once<T: DeserializeOwned>(dirs: &[PathBuf], mounted: &Mounted, ques
             stream.read_to_string(&mut text).await?;
             serde_json::from_str(&text).map_err(io::Error::from)
         };
-        let limit = if question == ASK_UPGRADE { UPGRADE_TIMEOUT } else { ANSWER_TIMEOUT };
+        let limit = if question == ASK_UPGRADE {
+            UPGRADE_TIMEOUT
+        } else {
+            ANSWER_TIMEOUT
+        };
         return match timeout(limit, exchange).await {
             Ok(Ok(answer)) => Ok(answer),
             // It died while it was asked.
             Ok(Err(error)) if HUNG_UP.contains(&error.kind()) => Err(State::Dead),
-            Ok(Err(error)) => Err(State::Unknown(format!("{} gave an invalid answer: {error}", path.display()))),
+            Ok(Err(error)) => Err(State::Unknown(format!(
+                "{} gave an invalid answer: {error}",
+                path.display()
+            ))),
             Err(_) => Err(State::Silent(pid)),
         };
     }
@@ -235,7 +263,9 @@ async fn ask_once<T: DeserializeOwned>(dirs: &[PathBuf], mounted: &Mounted, ques
 }
 
 async fn state(dirs: &[PathBuf], mounted: &Mounted) -> State {
-    ask(dirs, mounted, ASK_STATUS).await.map_or_else(|state| state, |report| State::Answered(Box::new(report)))
+    ask(dirs, mounted, ASK_STATUS)
+        .await
+        .map_or_else(|state| state, |report| State::Answered(Box::new(report)))
 }
 
 fn states(context: &Context, dirs: &[PathBuf], found: Vec<Mounted>) -> Vec<(Mounted, State)> {
@@ -270,7 +300,12 @@ fn to_json(mounted: &Mounted, state: &State) -> Value {
 fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
     let states = states(context, dirs, find(None)?);
     if context.out.json {
-        return context.out.value(&states.iter().map(|(mounted, state)| to_json(mounted, state)).collect::<Vec<_>>());
+        return context.out.value(
+            &states
+                .iter()
+                .map(|(mounted, state)| to_json(mounted, state))
+                .collect::<Vec<_>>(),
+        );
     }
     let mut table = Table::new(&[
         ("PATH", Align::Left),
@@ -281,12 +316,23 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
     ]);
     for (mounted, state) in &states {
         let (pid, waiting) = match state {
-            State::Answered(report) => (report.pid.to_string(), report.operations_waiting.to_string()),
+            State::Answered(report) => (
+                report.pid.to_string(),
+                report.operations_waiting.to_string(),
+            ),
             State::Silent(Some(pid)) => (pid.to_string(), "?".to_owned()),
-            State::Silent(None) | State::Dead | State::Unknown(_) => ("-".to_owned(), "-".to_owned()),
+            State::Silent(None) | State::Dead | State::Unknown(_) => {
+                ("-".to_owned(), "-".to_owned())
+            }
         };
         let path = mounted.path.display().to_string();
-        table.row(vec![path, mounted.source.clone(), state.word().to_owned(), pid, waiting]);
+        table.row(vec![
+            path,
+            mounted.source.clone(),
+            state.word().to_owned(),
+            pid,
+            waiting,
+        ]);
     }
     context.out.lines(&table.lines())
 }
@@ -294,17 +340,26 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
 fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), Failure> {
     let states = states(context, dirs, find(args.path.as_deref())?);
     if context.out.json {
-        context.out.value(&states.iter().map(|(mounted, state)| to_json(mounted, state)).collect::<Vec<_>>())?;
+        context.out.value(
+            &states
+                .iter()
+                .map(|(mounted, state)| to_json(mounted, state))
+                .collect::<Vec<_>>(),
+        )?;
     } else {
         for (mounted, state) in &states {
             context.out.lines(&lines(mounted, state))?;
         }
     }
-    let bad: Vec<_> = states.iter().filter(|(_, state)| state.word() != "serving").collect();
+    let bad: Vec<_> = states
+        .iter()
+        .filter(|(_, state)| state.word() != "serving")
+        .collect();
     match bad.as_slice() {
         [] => Ok(()),
         [(mounted, state), ..] => {
-            let failure = Failure::unhealthy(format!("{} is {}", mounted.path.display(), state.word()));
+            let failure =
+                Failure::unhealthy(format!("{} is {}", mounted.path.display(), state.word()));
             Err(match state.advice(&mounted.path) {
                 Some(advice) => failure.hint(advice),
                 None => failure,
@@ -314,10 +369,22 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
 }
 
 fn lines(mounted: &Mounted, state: &State) -> Vec<String> {
-    let mut lines = vec![format!("{}  {}  {}", mounted.path.display(), mounted.source, state.word())];
-    let State::Answered(report) = state else { return lines };
+    let mut lines = vec![format!(
+        "{}  {}  {}",
+        mounted.path.display(),
+        mounted.source,
+        state.word()
+    )];
+    let State::Answered(report) = state else {
+        return lines;
+    };
     let span = |seconds: u64| Span(Duration::from_secs(seconds)).to_string();
-    lines.push(format!("  process    {} (version {}), for {}", report.pid, report.version, span(report.age_s)));
+    lines.push(format!(
+        "  process    {} (version {}), for {}",
+        report.pid,
+        report.version,
+        span(report.age_s)
+    ));
     lines.push(format!("  supervisor {}", supervisor_words(report)));
     if let Some(why) = &report.unreachable {
         lines.push(format!("  cluster    away: {why}"));
@@ -344,13 +411,24 @@ fn lines(mounted: &Mounted, state: &State) -> Vec<String> {
         lines.push(format!("  log        none: {why}"));
     }
     if let Some(error) = &report.last_error {
-        let at = utc(i64::try_from(error.at_s).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
-        lines.push(format!("  last error {at}  {} of inode {}: {}", error.operation, error.ino, error.text));
+        let at = utc(i64::try_from(error.at_s)
+            .unwrap_or(i64::MAX)
+            .saturating_mul(1_000_000_000));
+        lines.push(format!(
+            "  last error {at}  {} of inode {}: {}",
+            error.operation, error.ino, error.text
+        ));
     }
-    lines.push(format!("  waiting    {}", counted(report.operations_waiting, "operation")));
+    lines.push(format!(
+        "  waiting    {}",
+        counted(report.operations_waiting, "operation")
+    ));
     for operation in report.operations.iter().take(OPERATIONS_SHOWN) {
         let age = Span(Duration::from_millis(operation.age_ms));
-        lines.push(format!("    {age} {} of inode {} for process {}", operation.name, operation.ino, operation.pid));
+        lines.push(format!(
+            "    {age} {} of inode {} for process {}",
+            operation.name, operation.ino, operation.pid
+        ));
     }
     lines
 }
@@ -359,23 +437,33 @@ fn supervisor_words(report: &Report) -> String {
     match (report.is_supervised, report.predecessors) {
         (false, _) => "none: if the process dies, so does the mount".to_owned(),
         (true, 0) => "another process takes over if this one dies".to_owned(),
-        (true, count) => format!("this process took over from the one before ({} so far)", counted(count, "takeover")),
+        (true, count) => format!(
+            "this process took over from the one before ({} so far)",
+            counted(count, "takeover")
+        ),
     }
 }
 
 fn cache_words(cache: Cache) -> String {
     match cache {
-        Cache::Leased => "names and attributes are cached: the cluster reports changes by other clients".to_owned(),
+        Cache::Leased => {
+            "names and attributes are cached: the cluster reports changes by other clients"
+                .to_owned()
+        }
         Cache::Brief => "names and attributes are cached for the time set by `cache=`".to_owned(),
         Cache::Lost { since_ms } => {
             let since = Span(Duration::from_millis(since_ms));
-            format!("older cache entries were dropped: the cluster has not reported changes by others for {since}")
+            format!(
+                "older cache entries were dropped: the cluster has not reported changes by others for {since}"
+            )
         }
     }
 }
 
 fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), Failure> {
-    let mounted = find(Some(&args.path))?.pop().expect("find refuses when there is none");
+    let mounted = find(Some(&args.path))?
+        .pop()
+        .expect("find refuses when there is none");
     let asked = context.block_on(ask::<Aborted>(dirs, &mounted, ASK_ABORT));
     let operations = asked.as_ref().map_or(0, |aborted| aborted.operations);
     if let Err(state) = &asked
@@ -389,14 +477,25 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), Failur
     }
     if context.out.json {
         let path = mounted.path.to_string_lossy();
-        return context.out.value(&json!({ "path": path, "operations": operations, "detached": args.detach }));
+        return context
+            .out
+            .value(&json!({ "path": path, "operations": operations, "detached": args.detach }));
     }
-    let detached = if args.detach { ", and the mount is detached" } else { "" };
-    context.out.line(format!("{} ended with EIO{detached}", counted(operations, "operation")))
+    let detached = if args.detach {
+        ", and the mount is detached"
+    } else {
+        ""
+    };
+    context.out.line(format!(
+        "{} ended with EIO{detached}",
+        counted(operations, "operation")
+    ))
 }
 
 fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), Failure> {
-    let mounted = find(Some(&args.path))?.pop().expect("find refuses when there is none");
+    let mounted = find(Some(&args.path))?
+        .pop()
+        .expect("find refuses when there is none");
     let told = |state: &State| {
         let failure = Failure::local(format!("{} is {}", mounted.path.display(), state.word()));
         failure.hint(state.advice(&mounted.path).unwrap_or_default())
@@ -409,7 +508,8 @@ fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), Fa
         let answer = ask::<Upgraded>(dirs, &mounted, ASK_UPGRADE).await.map_err(|state| match state {
             // It has just answered, so it is busy and not dead.
             State::Silent(_) => {
-                let (path, limit) = (mounted.path.display(), Span(UPGRADE_TIMEOUT));
+                let path = mounted.path.display();
+let limit = Span(UPGRADE_TIMEOUT);
                 let failure = Failure::local(format!("{path} is still being handed over after {limit}"));
                 failure.hint(format!("{KEEP_ALIVE}; when it is done, `dfsctl mount status {path}` shows another process; if it shows this one, the log \
                      of the mount says why"))
@@ -446,7 +546,9 @@ fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), Fa
     if context.out.json {
         let process = |report: &Report| json!({ "pid": report.pid, "version": report.version });
         let path = mounted.path.to_string_lossy();
-        return context.out.value(&json!({ "path": path, "before": process(&before), "now": process(&now) }));
+        return context
+            .out
+            .value(&json!({ "path": path, "before": process(&before), "now": process(&now) }));
     }
     context.out.line(format!(
         "process {} (version {}) has handed {} over to process {} (version {})",
@@ -462,11 +564,20 @@ fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), Fa
 fn detach(path: &Path) -> Result<(), Failure> {
     let mut words = String::new();
     for (program, flags) in [("umount", &["-l"][..]), ("fusermount3", &["-u", "-z"])] {
-        match Command::new(program).args(flags).arg("--").arg(path).stdin(Stdio::null()).output() {
+        match Command::new(program)
+            .args(flags)
+            .arg("--")
+            .arg(path)
+            .stdin(Stdio::null())
+            .output()
+        {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => words = String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => words = format!("{program}: {error}"),
         }
     }
-    Err(Failure::local(format!("cannot unmount {}: {words}", path.display())))
+    Err(Failure::local(format!(
+        "cannot unmount {}: {words}",
+        path.display()
+    )))
 }

@@ -58,7 +58,10 @@ pub struct Cat {
 
 pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
     let path = cluster_path(&args.path)?;
-    let printer = Printer { out: context.out, long: args.long };
+    let printer = Printer {
+        out: context.out,
+        long: args.long,
+    };
     context.with_dfs(async |dfs| {
         let attr = dfs.resolve(&path).await.on("cannot list", &path)?;
         let mut first = true;
@@ -68,7 +71,9 @@ pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
         if attr.kind == FileKind::Directory {
             let mut after = vec![];
             loop {
-                let page = dfs.readdir(attr.ino, &after, PAGE, args.long || context.out.json).await;
+                let page = dfs
+                    .readdir(attr.ino, &after, PAGE, args.long || context.out.json)
+                    .await;
                 let page = page.on("cannot list", &path)?;
                 printer.print(dfs, &page.entries, &mut first).await?;
                 match page.entries.last() {
@@ -77,11 +82,19 @@ pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
                 }
             }
         } else {
-            let entry =
-                DirEntry { name: [b"/", path.as_slice()].concat(), ino: attr.ino, kind: attr.kind, attr: Some(attr) };
+            let entry = DirEntry {
+                name: [b"/", path.as_slice()].concat(),
+                ino: attr.ino,
+                kind: attr.kind,
+                attr: Some(attr),
+            };
             printer.print(dfs, &[entry], &mut first).await?;
         }
-        if context.out.json { context.out.line("]") } else { Ok(()) }
+        if context.out.json {
+            context.out.line("]")
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -93,12 +106,19 @@ struct Printer {
 impl Printer {
     /// Prints a page of a directory. Each page is aligned on its own, so that memory use does not depend on the number
     /// of entries.
-    async fn print(&self, dfs: &Dfs, entries: &[DirEntry], first: &mut bool) -> Result<(), Failure> {
+    async fn print(
+        &self,
+        dfs: &Dfs,
+        entries: &[DirEntry],
+        first: &mut bool,
+    ) -> Result<(), Failure> {
         if self.out.json {
             return self.print_json(dfs, entries, first).await;
         }
         if !self.long {
-            return self.out.lines(&entries.iter().map(short).collect::<Vec<_>>());
+            return self
+                .out
+                .lines(&entries.iter().map(short).collect::<Vec<_>>());
         }
         let mut table = Table::bare(&[
             Align::Left,
@@ -131,7 +151,12 @@ impl Printer {
 }
 
 impl Printer {
-    async fn print_json(&self, dfs: &Dfs, entries: &[DirEntry], first: &mut bool) -> Result<(), Failure> {
+    async fn print_json(
+        &self,
+        dfs: &Dfs,
+        entries: &[DirEntry],
+        first: &mut bool,
+    ) -> Result<(), Failure> {
         let mut lines = Vec::with_capacity(entries.len());
         for entry in entries {
             let mut object = Map::new();
@@ -140,18 +165,30 @@ impl Printer {
                 attr_json(&mut object, attr);
                 add_target(dfs, &mut object, attr).await?;
             }
-            lines.push(format!("{}{}", if std::mem::take(first) { "" } else { "," }, Value::Object(object)));
+            lines.push(format!(
+                "{}{}",
+                if std::mem::take(first) { "" } else { "," },
+                Value::Object(object)
+            ));
         }
         self.out.lines(&lines)
     }
 }
 
 fn short(entry: &DirEntry) -> String {
-    let slash = if entry.kind == FileKind::Directory { "/" } else { "" };
+    let slash = if entry.kind == FileKind::Directory {
+        "/"
+    } else {
+        ""
+    };
     format!("{}{slash}", escape(&entry.name))
 }
 
-async fn add_target(dfs: &Dfs, object: &mut Map<String, Value>, attr: &Attr) -> Result<(), Failure> {
+async fn add_target(
+    dfs: &Dfs,
+    object: &mut Map<String, Value>,
+    attr: &Attr,
+) -> Result<(), Failure> {
     if attr.kind == FileKind::Symlink {
         let target = dfs.readlink(attr.ino).await?;
         json_name(object, "target", &target);
@@ -175,14 +212,27 @@ pub(super) fn stat(context: &Context, args: &Stat) -> Result<(), Failure> {
             None => None,
         };
         if context.out.json {
-            object.insert("layout".into(), layout.as_ref().map_or(Value::Null, Spread::json));
+            object.insert(
+                "layout".into(),
+                layout.as_ref().map_or(Value::Null, Spread::json),
+            );
             return context.out.value(&object);
         }
-        context.out.lines(&stat_lines(&path, &attr, object.get("target"), layout.as_ref()))
+        context.out.lines(&stat_lines(
+            &path,
+            &attr,
+            object.get("target"),
+            layout.as_ref(),
+        ))
     })
 }
 
-fn stat_lines(path: &[u8], attr: &Attr, target: Option<&Value>, layout: Option<&Spread>) -> Vec<String> {
+fn stat_lines(
+    path: &[u8],
+    attr: &Attr,
+    target: Option<&Value>,
+    layout: Option<&Spread>,
+) -> Vec<String> {
     let mut table = Table::bare(&[Align::Left, Align::Left]);
     let mut row = |key: &str, value: String| table.row(vec![key.into(), value]);
     row("path", format!("/{}", escape(path)));
@@ -218,9 +268,14 @@ struct Spread {
 
 impl Spread {
     fn new(layout: &Layout, nodes: &[NodeAddress]) -> Self {
-        let Layout::Replicated { chunk_size, chunks, .. } = layout;
+        let Layout::Replicated {
+            chunk_size, chunks, ..
+        } = layout;
         // The copies of a dead node stay recorded in case it returns, but do not count until then.
-        let living: Vec<&NodeAddress> = nodes.iter().filter(|node| node.state != NodeState::Dead).collect();
+        let living: Vec<&NodeAddress> = nodes
+            .iter()
+            .filter(|node| node.state != NodeState::Dead)
+            .collect();
         let mut spread = Self {
             chunk_size: *chunk_size,
             chunks: 0,
@@ -233,7 +288,11 @@ impl Spread {
                 spread.holes += 1;
             } else {
                 spread.chunks += 1;
-                let copies = chunk.replicas.iter().filter(|id| living.iter().any(|node| node.id == **id)).count();
+                let copies = chunk
+                    .replicas
+                    .iter()
+                    .filter(|id| living.iter().any(|node| node.id == **id))
+                    .count();
                 *spread.copies.entry(copies).or_default() += 1;
             }
         }
@@ -241,28 +300,50 @@ impl Spread {
     }
 
     fn json(&self) -> Value {
-        let copies: Map<String, Value> =
-            self.copies.iter().map(|(n, count)| (n.to_string(), (*count).into())).collect();
+        let copies: Map<String, Value> = self
+            .copies
+            .iter()
+            .map(|(n, count)| (n.to_string(), (*count).into()))
+            .collect();
         json!({
             "chunk_size": self.chunk_size, "chunks": self.chunks, "holes": self.holes, "copies": copies, "nodes": self.nodes,
         })
     }
 
     fn words(&self) -> String {
-        let copies = self.copies.iter().map(|(n, count)| format!("{count} with {}", copies_word(*n)));
+        let copies = self
+            .copies
+            .iter()
+            .map(|(n, count)| format!("{count} with {}", copies_word(*n)));
         let mut parts: Vec<String> = copies.collect();
         if self.holes > 0 {
             parts.push(counted(self.holes, "hole"));
         }
-        let detail = if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) };
+        let detail = if parts.is_empty() {
+            String::new()
+        } else {
+            format!(": {}", parts.join(", "))
+        };
         let on: Vec<_> = self.nodes.iter().map(String::as_str).collect();
-        let on = if on.is_empty() { String::new() } else { format!("; on {}", on.join(", ")) };
-        format!("{} of at most {}{detail}{on}", self.chunks, bytes(self.chunk_size.into()))
+        let on = if on.is_empty() {
+            String::new()
+        } else {
+            format!("; on {}", on.join(", "))
+        };
+        format!(
+            "{} of at most {}{detail}{on}",
+            self.chunks,
+            bytes(self.chunk_size.into())
+        )
     }
 }
 
 fn copies_word(count: usize) -> String {
-    if count == 1 { "1 copy".into() } else { format!("{count} copies") }
+    if count == 1 {
+        "1 copy".into()
+    } else {
+        format!("{count} copies")
+    }
 }
 
 pub(super) fn cat(context: &Context, args: &Cat) -> Result<(), Failure> {
@@ -274,24 +355,36 @@ pub(super) fn cat(context: &Context, args: &Cat) -> Result<(), Failure> {
                 FileKind::Directory => dfs_common::ErrorCode::IsDirectory,
                 _ => dfs_common::ErrorCode::InvalidArgument,
             };
-            return Err(Failure::of(code, format!("/{} is a {}", escape(&path), kind_name(attr.kind))));
+            return Err(Failure::of(
+                code,
+                format!("/{} is a {}", escape(&path), kind_name(attr.kind)),
+            ));
         }
         let reader = dfs.open_reader(attr.ino).await.on("cannot read", &path)?;
         let mut offset = 0;
         while offset < reader.size() {
-            let pieces = reader.read_at(offset, READ_BYTES).await.on("cannot read", &path)?;
+            let pieces = reader
+                .read_at(offset, READ_BYTES)
+                .await
+                .on("cannot read", &path)?;
             let before = offset;
             for piece in &pieces {
                 offset += piece.len() as u64;
                 // Blocks this thread, which is fine: this process has nothing else to do while the reader of its output
                 // is slow.
-                io::stdout().lock().write_all(piece).map_err(|error| Failure::stdout(&error))?;
+                io::stdout()
+                    .lock()
+                    .write_all(piece)
+                    .map_err(|error| Failure::stdout(&error))?;
             }
             if offset == before {
                 break;
             }
         }
-        io::stdout().lock().flush().map_err(|error| Failure::stdout(&error))
+        io::stdout()
+            .lock()
+            .flush()
+            .map_err(|error| Failure::stdout(&error))
     })
 }
 
@@ -338,7 +431,11 @@ fn mode_text(attr: &Attr) -> String {
         FileKind::BlockDevice => 'b',
     };
     let mut text = String::from(kind);
-    for (shift, special, set, unset) in [(6, 0o4000, 's', 'S'), (3, 0o2000, 's', 'S'), (0, 0o1000, 't', 'T')] {
+    for (shift, special, set, unset) in [
+        (6, 0o4000, 's', 'S'),
+        (3, 0o2000, 's', 'S'),
+        (0, 0o1000, 't', 'T'),
+    ] {
         let bits = attr.mode >> shift;
         text.push(if bits & 4 != 0 { 'r' } else { '-' });
         text.push(if bits & 2 != 0 { 'w' } else { '-' });
@@ -401,9 +498,19 @@ mod tests {
             file_id: FileId([0; 16]),
             size: 9,
             chunk_size: 4 << 20,
-            chunks: vec![chunk(&[1, 2, 3]), ChunkRef::HOLE, chunk(&[1, 2, 4]), chunk(&[1, 2, 3, 4])],
+            chunks: vec![
+                chunk(&[1, 2, 3]),
+                ChunkRef::HOLE,
+                chunk(&[1, 2, 4]),
+                chunk(&[1, 2, 3, 4]),
+            ],
         };
-        let node = |id, state| NodeAddress { id: NodeId(id), address: String::new(), name: format!("n{id}"), state };
+        let node = |id, state| NodeAddress {
+            id: NodeId(id),
+            address: String::new(),
+            name: format!("n{id}"),
+            state,
+        };
         let nodes = [
             node(1, NodeState::Alive),
             node(2, NodeState::Suspect),
@@ -411,7 +518,10 @@ mod tests {
             node(4, NodeState::Dead),
         ];
         let spread = Spread::new(&layout, &nodes);
-        assert_eq!(spread.words(), "3 of at most 4.00 MiB: 1 with 2 copies, 2 with 3 copies, 1 hole; on n1, n2, n3");
+        assert_eq!(
+            spread.words(),
+            "3 of at most 4.00 MiB: 1 with 2 copies, 2 with 3 copies, 1 hole; on n1, n2, n3"
+        );
         assert_eq!(spread.json()["copies"]["3"], 2);
     }
 

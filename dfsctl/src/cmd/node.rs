@@ -104,12 +104,20 @@ pub(super) fn run(context: &Context, args: &Node) -> Result<(), Failure> {
     let request = match &args.verb {
         NodeVerb::Drain(Drain { which }) => ask(which, Wire::Drain),
         NodeVerb::Undrain(Drain { which }) => ask(which, Wire::Undrain),
-        NodeVerb::Maintenance(Maintenance { which, end: true, .. }) => ask(which, Wire::EndMaintenance),
+        NodeVerb::Maintenance(Maintenance {
+            which, end: true, ..
+        }) => ask(which, Wire::EndMaintenance),
         NodeVerb::Maintenance(Maintenance { which, time, .. }) => {
             let for_ms = u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
-            v1::ChangeNodeRequest { for_ms, ..ask(which, Wire::Maintenance) }
+            v1::ChangeNodeRequest {
+                for_ms,
+                ..ask(which, Wire::Maintenance)
+            }
         }
-        NodeVerb::Remove(Remove { which, lose }) => v1::ChangeNodeRequest { lose: *lose, ..ask(which, Wire::Remove) },
+        NodeVerb::Remove(Remove { which, lose }) => v1::ChangeNodeRequest {
+            lose: *lose,
+            ..ask(which, Wire::Remove)
+        },
     };
     let answer = context.with_dfs(async |dfs| Ok(dfs.change_node(request.clone()).await?))?;
     if context.out.json {
@@ -117,12 +125,17 @@ pub(super) fn run(context: &Context, args: &Node) -> Result<(), Failure> {
     } else {
         context.out.lines(&lines(&request, &answer))?;
     }
-    let is_refused = request.verb() == Wire::Remove && !request.lose && !answer.obstacles.is_empty();
+    let is_refused =
+        request.verb() == Wire::Remove && !request.lose && !answer.obstacles.is_empty();
     if answer.done || !is_refused {
         return Ok(());
     }
     let name = name_of(&answer);
-    let what = if request.dry_run { "would not be removed" } else { "was not removed" };
+    let what = if request.dry_run {
+        "would not be removed"
+    } else {
+        "was not removed"
+    };
     let node = answer.node.clone().unwrap_or_default();
     let first = match (node.state(), node.admin()) {
         (v1::NodeState::Dead, _) => {
@@ -136,14 +149,27 @@ pub(super) fn run(context: &Context, args: &Node) -> Result<(), Failure> {
     // A node that has replaced this one may have the same name, so the command names it as this one did.
     let asked = escape(request.node.as_bytes());
     let is_silent = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
-    let loses = answer.impact.as_ref().and_then(|impact| impact.lost).is_some_and(|lost| lost.chunks > 0);
-    let when = if loses && !is_silent { "once it is stopped, " } else { "" };
+    let loses = answer
+        .impact
+        .as_ref()
+        .and_then(|impact| impact.lost)
+        .is_some_and(|lost| lost.chunks > 0);
+    let when = if loses && !is_silent {
+        "once it is stopped, "
+    } else {
+        ""
+    };
     Err(Failure::of(ErrorCode::NotPermitted, format!("{name} {what}: it {}", answer.obstacles.join("; it ")))
         .hint(format!("{first}; {when}`dfsctl node remove {asked} --lose` removes it anyway and accepts the losses")))
 }
 
 fn name_of(answer: &v1::ChangeNodeResponse) -> String {
-    escape(answer.node.as_ref().map_or(&[][..], |node| node.name.as_bytes()))
+    escape(
+        answer
+            .node
+            .as_ref()
+            .map_or(&[][..], |node| node.name.as_bytes()),
+    )
 }
 
 fn verb_name(verb: Wire) -> &'static str {
@@ -198,7 +224,10 @@ fn lines(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> Ve
     let impact = answer.impact.clone().unwrap_or_default();
     let mut lines = Vec::new();
     // Another node may be in maintenance already.
-    let endangers = [impact.lost, impact.endangered].into_iter().flatten().any(|class| class.chunks > 0);
+    let endangers = [impact.lost, impact.endangered]
+        .into_iter()
+        .flatten()
+        .any(|class| class.chunks > 0);
     let tells_absence = match request.verb() {
         Wire::Undrain => false,
         Wire::Remove => true,
@@ -207,19 +236,37 @@ fn lines(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> Ve
     };
     if tells_absence {
         lines.extend(absence_lines(&name, &impact));
-        if answer.node.as_ref().is_some_and(|node| node.state() == v1::NodeState::Dead) {
+        if answer
+            .node
+            .as_ref()
+            .is_some_and(|node| node.state() == v1::NodeState::Dead)
+        {
             lines.extend(lacking_line(&impact));
         }
     }
     if matches!(request.verb(), Wire::Drain) {
         lines.extend(copy_lines(&impact, request.dry_run));
-        lines.extend(answer.obstacles.iter().map(|why| format!("  ! it cannot be emptied until this changes: {why}")));
+        lines.extend(
+            answer
+                .obstacles
+                .iter()
+                .map(|why| format!("  ! it cannot be emptied until this changes: {why}")),
+        );
     }
     lines.extend(answer.warnings.iter().map(|what| format!("  ! {what}")));
     // The obstacles to a removal are also what is lost if the node is removed anyway.
     if request.verb() == Wire::Remove && (request.dry_run || answer.done) {
-        let although = if answer.done { "removed although it" } else { &name };
-        lines.extend(answer.obstacles.iter().map(|why| format!("  ! {although} {why}")));
+        let although = if answer.done {
+            "removed although it"
+        } else {
+            &name
+        };
+        lines.extend(
+            answer
+                .obstacles
+                .iter()
+                .map(|why| format!("  ! {although} {why}")),
+        );
     }
     if request.dry_run {
         lines.push("nothing was changed".to_owned());
@@ -232,27 +279,58 @@ fn lines(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> Ve
 /// Describes the effect of the node's absence.
 fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
     let words = |class: Option<v1::ChunkClass>| {
-        let v1::ChunkClass { chunks, bytes: length } = class.unwrap_or_default();
+        let v1::ChunkClass {
+            chunks,
+            bytes: length,
+        } = class.unwrap_or_default();
         format!("{} ({})", counted(chunks, "chunk"), bytes(length))
     };
     let mut lines = vec![
-        format!("{name} holds {} that are needed, including the trash; if it were gone now:", words(impact.holds)),
-        format!("  under-replicated  {}{}", least(impact.partial), words(impact.under_replicated)),
-        format!("  endangered        {}{}", least(impact.partial), words(impact.endangered)),
-        format!("  lost              {}{}", least(impact.partial), words(impact.lost)),
+        format!(
+            "{name} holds {} that are needed, including the trash; if it were gone now:",
+            words(impact.holds)
+        ),
+        format!(
+            "  under-replicated  {}{}",
+            least(impact.partial),
+            words(impact.under_replicated)
+        ),
+        format!(
+            "  endangered        {}{}",
+            least(impact.partial),
+            words(impact.endangered)
+        ),
+        format!(
+            "  lost              {}{}",
+            least(impact.partial),
+            words(impact.lost)
+        ),
     ];
     let kinds = [
         ("LOST", impact.lost, impact.lost_files, &impact.lost_paths),
-        ("endangered", impact.endangered, impact.endangered_files, &impact.endangered_paths),
+        (
+            "endangered",
+            impact.endangered,
+            impact.endangered_files,
+            &impact.endangered_paths,
+        ),
     ];
     for (what, class, _, paths) in kinds {
         if class.unwrap_or_default().chunks > 0 {
-            lines.extend(paths.iter().map(|path| format!("    {what}: {}", escape(path))));
+            lines.extend(
+                paths
+                    .iter()
+                    .map(|path| format!("    {what}: {}", escape(path))),
+            );
         }
     }
     for (what, _, files, named) in kinds {
         if let Some(more @ 1..) = files.checked_sub(named.len() as u64) {
-            lines.push(format!("    {what}: parts of {}{}", least(impact.more_files), counted(more, "more file")));
+            lines.push(format!(
+                "    {what}: parts of {}{}",
+                least(impact.more_files),
+                counted(more, "more file")
+            ));
         }
     }
     lines
@@ -260,9 +338,19 @@ fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
 
 /// Tells what a dead node may hold that is not repaired yet. Its absence changes nothing for these chunks now.
 fn lacking_line(impact: &v1::NodeImpact) -> Option<String> {
-    let v1::ChunkClass { chunks, bytes: length } = impact.to_copy.filter(|class| class.chunks > 0)?;
-    let chunks = format!("{}{} ({})", least(impact.partial), counted(chunks, "chunk"), bytes(length));
-    Some(format!("  not repaired yet  {chunks} with too few copies, of which it may hold another"))
+    let v1::ChunkClass {
+        chunks,
+        bytes: length,
+    } = impact.to_copy.filter(|class| class.chunks > 0)?;
+    let chunks = format!(
+        "{}{} ({})",
+        least(impact.partial),
+        counted(chunks, "chunk"),
+        bytes(length)
+    );
+    Some(format!(
+        "  not repaired yet  {chunks} with too few copies, of which it may hold another"
+    ))
 }
 
 /// Comes before figures that may be too low.
@@ -272,8 +360,15 @@ fn least(is_partial: bool) -> &'static str {
 
 /// Describes how much a drain has to copy, and whether there is enough space.
 fn copy_lines(impact: &v1::NodeImpact, is_future: bool) -> Vec<String> {
-    let v1::ChunkClass { chunks, bytes: length } = impact.to_copy.unwrap_or_default();
-    let verb = if is_future { "would be copied" } else { "are copied" };
+    let v1::ChunkClass {
+        chunks,
+        bytes: length,
+    } = impact.to_copy.unwrap_or_default();
+    let verb = if is_future {
+        "would be copied"
+    } else {
+        "are copied"
+    };
     vec![format!(
         "{}{} ({}) {verb} to {} with {} of room",
         least(impact.partial),
@@ -288,16 +383,22 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
     // Ending a drain does not end a maintenance, and vice versa.
     match (verb, node.map(v1::NodeStatus::admin)) {
         (Wire::Undrain, Some(v1::AdminState::Maintenance)) => {
-            return format!("{name} is not being drained; `dfsctl node maintenance {name} --end` ends its maintenance");
+            return format!(
+                "{name} is not being drained; `dfsctl node maintenance {name} --end` ends its maintenance"
+            );
         }
         (Wire::EndMaintenance, Some(v1::AdminState::Draining | v1::AdminState::Drained)) => {
-            return format!("{name} is not in maintenance; `dfsctl node undrain {name}` puts it back into service");
+            return format!(
+                "{name} is not in maintenance; `dfsctl node undrain {name}` puts it back into service"
+            );
         }
         _ => {}
     }
     match verb {
         Wire::Drain => {
-            format!("{name} is being drained; when `dfsctl status` says it is drained, run `dfsctl node remove {name}`")
+            format!(
+                "{name} is being drained; when `dfsctl status` says it is drained, run `dfsctl node remove {name}`"
+            )
         }
         Wire::Undrain => format!("{name} is in service"),
         Wire::Maintenance => {
@@ -305,7 +406,9 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
             format!("{name} is in maintenance until {} UTC", utc(until_ns))
         }
         Wire::EndMaintenance => format!("{name} is in service"),
-        Wire::Remove => format!("{name} was removed; its data directory cannot be used again and may be deleted"),
+        Wire::Remove => format!(
+            "{name} was removed; its data directory cannot be used again and may be deleted"
+        ),
         Wire::Unspecified => String::new(),
     }
 }
@@ -317,34 +420,80 @@ mod tests {
     #[test]
     fn figures_of_a_search_that_was_ended_early_are_minimums() {
         let class = |chunks| Some(v1::ChunkClass { chunks, bytes: 0 });
-        let mut impact =
-            v1::NodeImpact { holds: class(9), under_replicated: class(2), to_copy: class(5), ..Default::default() };
-        let text = |impact: &v1::NodeImpact| [absence_lines("s", impact), copy_lines(impact, true)].concat().join("\n");
+        let mut impact = v1::NodeImpact {
+            holds: class(9),
+            under_replicated: class(2),
+            to_copy: class(5),
+            ..Default::default()
+        };
+        let text = |impact: &v1::NodeImpact| {
+            [absence_lines("s", impact), copy_lines(impact, true)]
+                .concat()
+                .join("\n")
+        };
         assert!(!text(&impact).contains("at least"));
         impact.partial = true;
         let text = text(&impact);
-        assert!(text.contains("holds 9 chunks") && text.contains("at least 2 chunks"), "{text}");
+        assert!(
+            text.contains("holds 9 chunks") && text.contains("at least 2 chunks"),
+            "{text}"
+        );
         assert!(text.contains("at least 5 chunks"), "{text}");
     }
 
     #[test]
     fn a_maintenance_tells_what_it_endangers() {
-        let request = v1::ChangeNodeRequest { verb: Wire::Maintenance.into(), ..Default::default() };
-        let text = |chunks| {
-            let impact = v1::NodeImpact { endangered: Some(v1::ChunkClass { chunks, bytes: 0 }), ..Default::default() };
-            lines(&request, &v1::ChangeNodeResponse { impact: Some(impact), ..Default::default() }).join("\n")
+        let request = v1::ChangeNodeRequest {
+            verb: Wire::Maintenance.into(),
+            ..Default::default()
         };
-        assert!(text(3).contains("endangered        3 chunks"), "{}", text(3));
+        let text = |chunks| {
+            let impact = v1::NodeImpact {
+                endangered: Some(v1::ChunkClass { chunks, bytes: 0 }),
+                ..Default::default()
+            };
+            lines(
+                &request,
+                &v1::ChangeNodeResponse {
+                    impact: Some(impact),
+                    ..Default::default()
+                },
+            )
+            .join("\n")
+        };
+        assert!(
+            text(3).contains("endangered        3 chunks"),
+            "{}",
+            text(3)
+        );
         assert!(!text(0).contains("endangered"));
     }
 
     #[test]
     fn the_removal_of_a_dead_node_tells_what_is_not_repaired() {
-        let request = v1::ChangeNodeRequest { verb: Wire::Remove.into(), dry_run: true, ..Default::default() };
+        let request = v1::ChangeNodeRequest {
+            verb: Wire::Remove.into(),
+            dry_run: true,
+            ..Default::default()
+        };
         let text = |state: v1::NodeState, chunks| {
-            let node = Some(v1::NodeStatus { state: state.into(), ..Default::default() });
-            let impact = v1::NodeImpact { to_copy: Some(v1::ChunkClass { chunks, bytes: 0 }), ..Default::default() };
-            lines(&request, &v1::ChangeNodeResponse { node, impact: Some(impact), ..Default::default() }).join("\n")
+            let node = Some(v1::NodeStatus {
+                state: state.into(),
+                ..Default::default()
+            });
+            let impact = v1::NodeImpact {
+                to_copy: Some(v1::ChunkClass { chunks, bytes: 0 }),
+                ..Default::default()
+            };
+            lines(
+                &request,
+                &v1::ChangeNodeResponse {
+                    node,
+                    impact: Some(impact),
+                    ..Default::default()
+                },
+            )
+            .join("\n")
         };
         assert!(text(v1::NodeState::Dead, 38).contains("not repaired yet  38 chunks"));
         assert!(!text(v1::NodeState::Dead, 0).contains("not repaired"));
@@ -353,15 +502,34 @@ mod tests {
 
     #[test]
     fn paths_are_escaped_once() {
-        let lost = Some(v1::ChunkClass { chunks: 1, bytes: 0 });
+        let lost = Some(v1::ChunkClass {
+            chunks: 1,
+            bytes: 0,
+        });
         let lost_paths = vec!["/gr\u{fc}n".into(), (&b"/a\\\xff"[..]).into()];
-        let impact = v1::NodeImpact { lost, lost_paths, ..Default::default() };
+        let impact = v1::NodeImpact {
+            lost,
+            lost_paths,
+            ..Default::default()
+        };
         let text = absence_lines("s", &impact).join("\n");
-        assert!(text.contains("LOST: /gr\u{fc}n\n") && text.contains(r"LOST: /a\\\377"), "{text}");
-        let answer = v1::ChangeNodeResponse { impact: Some(impact), ..Default::default() };
+        assert!(
+            text.contains("LOST: /gr\u{fc}n\n") && text.contains(r"LOST: /a\\\377"),
+            "{text}"
+        );
+        let answer = v1::ChangeNodeResponse {
+            impact: Some(impact),
+            ..Default::default()
+        };
         let json = to_json(&v1::ChangeNodeRequest::default(), &answer);
-        assert_eq!(json["impact"]["lost_paths"], json!(["/gr\u{fc}n", "/a\\\u{fffd}"]));
-        assert_eq!(json["impact"]["lost_paths_hex"], json!(["2f6772c3bc6e", "2f615cff"]));
+        assert_eq!(
+            json["impact"]["lost_paths"],
+            json!(["/gr\u{fc}n", "/a\\\u{fffd}"])
+        );
+        assert_eq!(
+            json["impact"]["lost_paths_hex"],
+            json!(["2f6772c3bc6e", "2f615cff"])
+        );
         assert_eq!(json["impact"]["endangered_paths"], json!([]));
     }
 }

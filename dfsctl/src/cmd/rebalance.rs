@@ -72,7 +72,11 @@ pub(super) fn run(context: &Context, args: &Rebalance) -> Result<(), Failure> {
 }
 
 fn lines(answer: &v1::RebalanceResponse) -> Vec<String> {
-    let moved = format!("{} ({}) moved", counted(answer.chunks, "chunk"), bytes(answer.bytes));
+    let moved = format!(
+        "{} ({}) moved",
+        counted(answer.chunks, "chunk"),
+        bytes(answer.bytes)
+    );
     let mut lines = vec![match (answer.running, answer.started_ns) {
         (true, started) => format!(
             "running since {} UTC: {moved}, {} on the way at {}/s",
@@ -82,10 +86,21 @@ fn lines(answer: &v1::RebalanceResponse) -> Vec<String> {
             bytes(answer.bytes_per_s as u64)
         ),
         (false, 0) => "not running".to_owned(),
-        (false, _) => format!("not running; the last one ended at {} UTC: {moved}", utc(answer.ended_ns)),
+        (false, _) => format!(
+            "not running; the last one ended at {} UTC: {moved}",
+            utc(answer.ended_ns)
+        ),
     }];
-    if let Some(words) = answer.badly_spread.map(BadlySpread::from).and_then(BadlySpread::words) {
-        lines.push(if answer.running { words } else { format!("{words}: `dfsctl rebalance start` spreads them") });
+    if let Some(words) = answer
+        .badly_spread
+        .map(BadlySpread::from)
+        .and_then(BadlySpread::words)
+    {
+        lines.push(if answer.running {
+            words
+        } else {
+            format!("{words}: `dfsctl rebalance start` spreads them")
+        });
     }
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
@@ -99,7 +114,10 @@ fn lines(answer: &v1::RebalanceResponse) -> Vec<String> {
             escape(node.name.as_bytes()),
             bytes(node.bytes),
             bytes(node.capacity_bytes),
-            format!("{:.2} %", node.bytes as f64 * 100.0 / node.capacity_bytes.max(1) as f64),
+            format!(
+                "{:.2} %",
+                node.bytes as f64 * 100.0 / node.capacity_bytes.max(1) as f64
+            ),
             if node.even { "yes" } else { "NO" }.into(),
         ]);
     }

@@ -99,8 +99,12 @@ pub(super) fn run(context: &Context, args: &Repair) -> Result<(), Failure> {
 }
 
 fn status(context: &Context) -> Result<(), Failure> {
-    let (status, names) =
-        context.with_dfs(async |dfs| Ok((dfs.repair_status(FAILURES_SHOWN).await?, Names::ask(dfs).await?)))?;
+    let (status, names) = context.with_dfs(async |dfs| {
+        Ok((
+            dfs.repair_status(FAILURES_SHOWN).await?,
+            Names::ask(dfs).await?,
+        ))
+    })?;
     if context.out.json {
         return context.out.value(&status_json(&status));
     }
@@ -147,7 +151,13 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String>
     let mut row = |subject: &str, words: String| facts.row(vec![subject.into(), words]);
     row("no copy left", counted(chunks.missing, "chunk"));
     row("one copy left", counted(chunks.endangered, "chunk"));
-    row("more copies left", counted(chunks.under_replicated - chunks.endangered.min(chunks.under_replicated), "chunk"));
+    row(
+        "more copies left",
+        counted(
+            chunks.under_replicated - chunks.endangered.min(chunks.under_replicated),
+            "chunk",
+        ),
+    );
     row(
         "in work",
         format!(
@@ -159,7 +169,11 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String>
     );
     row(
         "too many copies",
-        format!("{}, {} being confirmed", counted(progress.over_replicated, "chunk"), progress.trimming),
+        format!(
+            "{}, {} being confirmed",
+            counted(progress.over_replicated, "chunk"),
+            progress.trimming
+        ),
     );
     row("limits", limits_words(limits));
     lines.extend(facts.lines());
@@ -185,8 +199,14 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String>
     }
     if !status.failures.is_empty() {
         lines.push(String::new());
-        lines.push("failed and will be retried later (`dfsctl repair now` retries at once):".into());
-        lines.extend(status.failures.iter().map(|failure| failure_words(failure, names)));
+        lines
+            .push("failed and will be retried later (`dfsctl repair now` retries at once):".into());
+        lines.extend(
+            status
+                .failures
+                .iter()
+                .map(|failure| failure_words(failure, names)),
+        );
     }
     lines
 }
@@ -194,11 +214,22 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String>
 fn headline(progress: &v1::RepairProgress) -> String {
     match (progress.lacking_copies, progress.active_urgent) {
         (0, 0) => return "there are no copies to make".into(),
-        (0, _) => return "no copy is missing, but more are being made while storage nodes are silent".into(),
+        (0, _) => {
+            return "no copy is missing, but more are being made while storage nodes are silent"
+                .into();
+        }
         _ => {}
     }
-    let copies = if progress.lacking_copies == 1 { "copy" } else { "copies" };
-    let left = format!("{} {copies} to make, {}", progress.lacking_copies, bytes(progress.lacking_bytes));
+    let copies = if progress.lacking_copies == 1 {
+        "copy"
+    } else {
+        "copies"
+    };
+    let left = format!(
+        "{} {copies} to make, {}",
+        progress.lacking_copies,
+        bytes(progress.lacking_bytes)
+    );
     match progress.eta_ms {
         _ if progress.no_room => {
             format!("{left}; no node has room for some of them: add storage nodes or delete files")
@@ -209,7 +240,9 @@ fn headline(progress: &v1::RepairProgress) -> String {
             progress.chunks_per_s,
             seconds(eta)
         ),
-        None => format!("{left}; nothing is being copied at the moment: `dfsctl repair queue` shows why"),
+        None => format!(
+            "{left}; nothing is being copied at the moment: `dfsctl repair queue` shows why"
+        ),
     }
 }
 
@@ -219,17 +252,28 @@ pub(super) struct Names(BTreeMap<u32, String>);
 impl Names {
     pub(super) async fn ask(dfs: &Dfs) -> Result<Self, Failure> {
         let nodes = dfs.cluster_status().await?.nodes.into_iter();
-        Ok(Self(nodes.map(|node| (node.node_id, escape(node.name.as_bytes()))).collect()))
+        Ok(Self(
+            nodes
+                .map(|node| (node.node_id, escape(node.name.as_bytes())))
+                .collect(),
+        ))
     }
 
     fn of(&self, id: u32) -> String {
-        self.0.get(&id).cloned().unwrap_or_else(|| format!("node {id}"))
+        self.0
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| format!("node {id}"))
     }
 }
 
 fn queue(context: &Context, args: &Queue) -> Result<(), Failure> {
-    let (page, names) =
-        context.with_dfs(async |dfs| Ok((dfs.repair_queue(args.limit, None).await?, Names::ask(dfs).await?)))?;
+    let (page, names) = context.with_dfs(async |dfs| {
+        Ok((
+            dfs.repair_queue(args.limit, None).await?,
+            Names::ask(dfs).await?,
+        ))
+    })?;
     if context.out.json {
         return context.out.value(&json!({
             "total": page.total, "end": page.end, "more_paths": page.more_paths,
@@ -242,7 +286,10 @@ fn queue(context: &Context, args: &Queue) -> Result<(), Failure> {
     let mut lines = chunk_lines(&page.chunks, &names);
     let shown = page.chunks.len() as u64;
     if !page.end {
-        lines.push(format!("and {} more", counted(page.total.saturating_sub(shown), "chunk")));
+        lines.push(format!(
+            "and {} more",
+            counted(page.total.saturating_sub(shown), "chunk")
+        ));
     }
     context.out.lines(&lines)?;
     if page.more_paths {
@@ -254,17 +301,21 @@ fn queue(context: &Context, args: &Queue) -> Result<(), Failure> {
 fn now(context: &Context, args: &Now) -> Result<(), Failure> {
     let (mut answer, names) = context.with_dfs(async |dfs| {
         let names = Names::ask(dfs).await?;
-        let Some(what) = &args.what else { return Ok((dfs.repair_now(&[]).await?, names)) };
+        let Some(what) = &args.what else {
+            return Ok((dfs.repair_now(&[]).await?, names));
+        };
         let mut sum = v1::RepairNowResponse::default();
         let named = named(dfs, what).await?;
         for some in named.chunks(CHUNKS_PER_CALL) {
             let answer = dfs.repair_now(some).await?;
             sum.forgiven += answer.forgiven;
             sum.chunks.extend(answer.chunks);
-            (sum.active_copies, sum.lacking_copies) = (answer.active_copies, answer.lacking_copies);
+            sum.active_copies = answer.active_copies;
+            sum.lacking_copies = answer.lacking_copies;
         }
         if !named.is_empty() && sum.chunks.is_empty() {
-            return Err(Failure::not_found("no file has this chunk").hint("it may have been deleted with its file"));
+            return Err(Failure::not_found("no file has this chunk")
+                .hint("it may have been deleted with its file"));
         }
         Ok((sum, names))
     })?;
@@ -280,7 +331,9 @@ fn now(context: &Context, args: &Now) -> Result<(), Failure> {
         answer.active_copies,
         answer.lacking_copies
     )];
-    answer.chunks.retain(|chunk| chunk.wait() != RepairWait::Enough);
+    answer
+        .chunks
+        .retain(|chunk| chunk.wait() != RepairWait::Enough);
     if !answer.chunks.is_empty() {
         lines.extend(chunk_lines(&answer.chunks, &names));
     } else if args.what.is_some() {
@@ -297,11 +350,19 @@ async fn named(dfs: &Dfs, what: &OsString) -> Result<Vec<ChunkId>, Failure> {
     let path = cluster_path(what)?;
     let attr = dfs.resolve(&path).await.on("cannot repair", &path)?;
     if attr.file_id.is_none() {
-        return Err(Failure::of(ErrorCode::NotFound, format!("/{} has no content of its own", escape(&path)))
-            .hint("name a file; `dfsctl repair now` without a path tries everything"));
+        return Err(Failure::of(
+            ErrorCode::NotFound,
+            format!("/{} has no content of its own", escape(&path)),
+        )
+        .hint("name a file; `dfsctl repair now` without a path tries everything"));
     }
-    let (_, Layout::Replicated { chunks, .. }, _) = dfs.layout(attr.ino).await.on("cannot repair", &path)?;
-    Ok(chunks.into_iter().filter(|chunk| !chunk.is_hole()).map(|chunk| chunk.id).collect())
+    let (_, Layout::Replicated { chunks, .. }, _) =
+        dfs.layout(attr.ino).await.on("cannot repair", &path)?;
+    Ok(chunks
+        .into_iter()
+        .filter(|chunk| !chunk.is_hole())
+        .map(|chunk| chunk.id)
+        .collect())
 }
 
 fn limits(context: &Context, args: &Limits) -> Result<(), Failure> {
@@ -326,8 +387,16 @@ fn limits_json(limits: v1::RepairLimits) -> Value {
 }
 
 fn limits_words(limits: v1::RepairLimits) -> String {
-    let rate = if limits.bytes_per_s == 0 { "any rate".into() } else { format!("{}/s", bytes(limits.bytes_per_s)) };
-    format!("{} a node, {} in all, {rate}", counted(limits.streams_per_node.into(), "stream"), limits.streams_total)
+    let rate = if limits.bytes_per_s == 0 {
+        "any rate".into()
+    } else {
+        format!("{}/s", bytes(limits.bytes_per_s))
+    };
+    format!(
+        "{} a node, {} in all, {rate}",
+        counted(limits.streams_per_node.into(), "stream"),
+        limits.streams_total
+    )
 }
 
 pub(super) fn chunk_json(chunk: &v1::QueuedChunk) -> Value {
@@ -377,7 +446,11 @@ fn wait_words(chunk: &v1::QueuedChunk, names: &Names) -> String {
         RepairWait::Unspecified => "for a reason this dfsctl does not know",
         RepairWait::Next => "is next",
         RepairWait::InWork => {
-            return format!("in work, from {} to {}", names.of(chunk.source), names.of(chunk.target));
+            return format!(
+                "in work, from {} to {}",
+                names.of(chunk.source),
+                names.of(chunk.target)
+            );
         }
         RepairWait::Fresh => "fresh: its last copy is usually on its way",
         RepairWait::NoSource => "NO SOURCE: no live node holds it",
@@ -444,7 +517,12 @@ mod tests {
 
     #[test]
     fn a_path_keeps_its_bytes_in_json() {
-        let json = |path: &[u8]| chunk_json(&v1::QueuedChunk { path: path.to_vec().into(), ..Default::default() });
+        let json = |path: &[u8]| {
+            chunk_json(&v1::QueuedChunk {
+                path: path.to_vec().into(),
+                ..Default::default()
+            })
+        };
         assert_eq!(json(b"a\\b\n")["path"], "a\\b\n");
         assert_eq!(json(b"\xff")["path_hex"], "ff");
         assert!(json(b"")["path"].is_null());

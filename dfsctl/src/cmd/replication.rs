@@ -55,17 +55,30 @@ pub(super) fn run(context: &Context, args: &Replication) -> Result<(), Failure> 
 }
 
 fn show(context: &Context) -> Result<(), Failure> {
-    let settings = context.with_dfs(async |dfs| Ok(Status::new(dfs.cluster_status().await?).settings))?;
-    let (replication, write_quorum) = (settings.replication, settings.write_quorum);
+    let settings =
+        context.with_dfs(async |dfs| Ok(Status::new(dfs.cluster_status().await?).settings))?;
+    let replication = settings.replication;
+    let write_quorum = settings.write_quorum;
     if context.out.json {
-        return context.out.value(&json!({ "replication": replication, "write_quorum": write_quorum }));
+        return context
+            .out
+            .value(&json!({ "replication": replication, "write_quorum": write_quorum }));
     }
     context.out.line(words(replication, write_quorum))
 }
 
 fn set(context: &Context, args: &Set) -> Result<(), Failure> {
-    let Set { copies, write_quorum, dry_run, yes } = *args;
-    let request = |dry_run| v1::SetReplicationRequest { replication: copies, write_quorum, dry_run };
+    let Set {
+        copies,
+        write_quorum,
+        dry_run,
+        yes,
+    } = *args;
+    let request = |dry_run| v1::SetReplicationRequest {
+        replication: copies,
+        write_quorum,
+        dry_run,
+    };
     let (before, answer) = context.with_dfs(async |dfs| {
         let forecast = dfs.set_replication(request(true)).await?;
         let before = forecast.replication;
@@ -73,11 +86,21 @@ fn set(context: &Context, args: &Set) -> Result<(), Failure> {
             return Ok((before, forecast));
         }
         if copies < before && !yes {
-            confirm(context.out, &format!("{} of each chunk", counted(before - copies))).await?;
+            confirm(
+                context.out,
+                &format!("{} of each chunk", counted(before - copies)),
+            )
+            .await?;
         }
         Ok((before, dfs.set_replication(request(false)).await?))
     })?;
-    let v1::SetReplicationResponse { replication, write_quorum, copy_bytes, room_bytes, warnings } = answer;
+    let v1::SetReplicationResponse {
+        replication,
+        write_quorum,
+        copy_bytes,
+        room_bytes,
+        warnings,
+    } = answer;
     if context.out.json {
         return context.out.value(&json!({
             "replication": replication,
@@ -89,7 +112,11 @@ fn set(context: &Context, args: &Set) -> Result<(), Failure> {
     }
     let mut lines = vec![words(replication, write_quorum)];
     if copies > before {
-        lines.push(format!("{} to copy, with room for {}", bytes(copy_bytes), bytes(room_bytes)));
+        lines.push(format!(
+            "{} to copy, with room for {}",
+            bytes(copy_bytes),
+            bytes(room_bytes)
+        ));
     }
     lines.extend(warnings.iter().map(|what| format!("  ! {what}")));
     if dry_run {
@@ -112,5 +139,9 @@ fn words(replication: u32, write_quorum: u32) -> String {
 }
 
 fn counted(copies: u32) -> String {
-    if copies == 1 { "1 copy".to_owned() } else { format!("{copies} copies") }
+    if copies == 1 {
+        "1 copy".to_owned()
+    } else {
+        format!("{copies} copies")
+    }
 }

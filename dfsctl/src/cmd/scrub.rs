@@ -92,22 +92,40 @@ impl TryFrom<v1::ScrubNode> for Node {
         Ok(Self {
             id: wire.node_id,
             name: wire.name,
-            state: convert::state(wire.state).map_or_else(|_| "unknown".into(), |state| state.to_string()),
+            state: convert::state(wire.state)
+                .map_or_else(|_| "unknown".into(), |state| state.to_string()),
             reported: wire.checks,
             order_taken: wire.order_taken,
             order_pending: wire.order_pending,
-            disks: wire.disks.into_iter().map(TryInto::try_into).collect::<Result<_, _>>().map_err(malformed)?,
+            disks: wire
+                .disks
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()
+                .map_err(malformed)?,
         })
     }
 }
 
 /// The current state of the selected nodes.
 async fn ask(dfs: &Dfs, wanted: &Nodes) -> Result<Vec<Node>, Failure> {
-    let all = dfs.scrub_status().await?.nodes.into_iter().map(Node::try_from).collect::<Result<Vec<_>, _>>()?;
+    let all = dfs
+        .scrub_status()
+        .await?
+        .nodes
+        .into_iter()
+        .map(Node::try_from)
+        .collect::<Result<Vec<_>, _>>()?;
     let is_meant = |node: &Node, word: &String| node.name == *word || node.id.to_string() == *word;
-    if let Some(unknown) = wanted.nodes.iter().find(|word| !all.iter().any(|node| is_meant(node, word))) {
-        return Err(Failure::not_found(format!("there is no storage node {unknown}"))
-            .hint("`dfsctl nodes` lists them; write a name or a number"));
+    if let Some(unknown) = wanted
+        .nodes
+        .iter()
+        .find(|word| !all.iter().any(|node| is_meant(node, word)))
+    {
+        return Err(
+            Failure::not_found(format!("there is no storage node {unknown}"))
+                .hint("`dfsctl nodes` lists them; write a name or a number"),
+        );
     }
     let is_asked = |node: &Node| {
         if wanted.nodes.is_empty() {
@@ -122,7 +140,9 @@ async fn ask(dfs: &Dfs, wanted: &Nodes) -> Result<Vec<Node>, Failure> {
 fn status(context: &Context, wanted: &Nodes) -> Result<(), Failure> {
     let nodes = context.with_dfs(async |dfs| ask(dfs, wanted).await)?;
     if context.out.json {
-        return context.out.value(&json!({ "nodes": nodes.iter().map(node_json).collect::<Vec<_>>() }));
+        return context
+            .out
+            .value(&json!({ "nodes": nodes.iter().map(node_json).collect::<Vec<_>>() }));
     }
     context.out.lines(&lines(&nodes))
 }
@@ -148,11 +168,20 @@ fn lines(nodes: &[Node]) -> Vec<String> {
     for node in nodes {
         let name = escape(node.name.as_bytes());
         if node.disks.is_empty() {
-            lines.push(format!("{name} ({}): no report about its disks yet", node.state));
+            lines.push(format!(
+                "{name} ({}): no report about its disks yet",
+                node.state
+            ));
         }
         if node.reported > 0 {
-            let copies = if node.reported == 1 { "1 copy".into() } else { format!("{} copies", node.reported) };
-            lines.push(format!("{name}: {copies} reported as bad wait to be verified"));
+            let copies = if node.reported == 1 {
+                "1 copy".into()
+            } else {
+                format!("{} copies", node.reported)
+            };
+            lines.push(format!(
+                "{name}: {copies} reported as bad wait to be verified"
+            ));
         }
     }
     lines
@@ -168,7 +197,14 @@ fn disk_row(node: &Node, disk: &DiskReport) -> Vec<String> {
     };
     let last = scrub.last.map_or_else(
         || "-".to_owned(),
-        |pass| format!("{}, {}, {} bad", utc(pass.ended_ns), counted(pass.chunks, "chunk"), pass.bad),
+        |pass| {
+            format!(
+                "{}, {}, {} bad",
+                utc(pass.ended_ns),
+                counted(pass.chunks, "chunk"),
+                pass.bad
+            )
+        },
     );
     let when_running = |text: String| if is_under_way { text } else { "-".to_owned() };
     vec![
@@ -233,16 +269,26 @@ fn disk_json(disk: &DiskReport) -> Value {
 
 fn order(context: &Context, verb: ScrubVerb, wanted: &Nodes) -> Result<(), Failure> {
     let (number, taken, left) = context.with_dfs(async |dfs| give(dfs, verb, wanted).await)?;
-    let names = |nodes: &[Node]| nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>();
+    let names = |nodes: &[Node]| {
+        nodes
+            .iter()
+            .map(|node| node.name.clone())
+            .collect::<Vec<_>>()
+    };
     if context.out.json {
-        context.out.value(&json!({ "order": number, "taken": names(&taken), "not_taken": names(&left) }))?;
+        context.out.value(
+            &json!({ "order": number, "taken": names(&taken), "not_taken": names(&left) }),
+        )?;
     } else {
         let what = match verb {
             ScrubVerb::Start => "scrub started",
             ScrubVerb::Pause => "scrub paused",
             ScrubVerb::Resume => "scrub resumed",
         };
-        let told: Vec<String> = taken.iter().map(|node| escape(node.name.as_bytes())).collect();
+        let told: Vec<String> = taken
+            .iter()
+            .map(|node| escape(node.name.as_bytes()))
+            .collect();
         if !told.is_empty() {
             context.out.line(format!("{what}: {}", told.join(", ")))?;
         }
@@ -256,27 +302,50 @@ fn order(context: &Context, verb: ScrubVerb, wanted: &Nodes) -> Result<(), Failu
     } else {
         format!(" within {} s", ORDER_TIMEOUT.as_secs())
     };
-    let left: Vec<String> = left.iter().map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state)).collect();
-    Err(Failure::incomplete(format!("not accepted{within} by {}", left.join(", ")))
-        .hint("the node accepts it when it reports again, unless the metadata leader changes first"))
+    let left: Vec<String> = left
+        .iter()
+        .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
+        .collect();
+    Err(
+        Failure::incomplete(format!("not accepted{within} by {}", left.join(", "))).hint(
+            "the node accepts it when it reports again, unless the metadata leader changes first",
+        ),
+    )
 }
 
 /// Sends the order and waits until the nodes accept it. Returns the number of the order, the nodes that accepted it,
 /// and those that did not.
-async fn give(dfs: &Dfs, verb: ScrubVerb, wanted: &Nodes) -> Result<(u64, Vec<Node>, Vec<Node>), Failure> {
-    let ids: Vec<u32> =
-        ask(dfs, wanted).await?.iter().filter(|node| node.state != "decommissioned").map(|n| n.id).collect();
+async fn give(
+    dfs: &Dfs,
+    verb: ScrubVerb,
+    wanted: &Nodes,
+) -> Result<(u64, Vec<Node>, Vec<Node>), Failure> {
+    let ids: Vec<u32> = ask(dfs, wanted)
+        .await?
+        .iter()
+        .filter(|node| node.state != "decommissioned")
+        .map(|n| n.id)
+        .collect();
     // An empty list would address all nodes.
     if ids.is_empty() {
-        return Err(Failure::of(ErrorCode::InvalidArgument, "there is no storage node to send this order to")
-            .hint("those that were named have been removed from the cluster"));
+        return Err(Failure::of(
+            ErrorCode::InvalidArgument,
+            "there is no storage node to send this order to",
+        )
+        .hint("those that were named have been removed from the cluster"));
     }
     let number = dfs.order_scrub(verb, &ids).await?;
     let mut pending = number;
     let deadline = Instant::now() + ORDER_TIMEOUT;
     loop {
-        let nodes: Vec<Node> = ask(dfs, wanted).await?.into_iter().filter(|node| ids.contains(&node.id)).collect();
-        let (taken, left): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.order_taken >= number);
+        let nodes: Vec<Node> = ask(dfs, wanted)
+            .await?
+            .into_iter()
+            .filter(|node| ids.contains(&node.id))
+            .collect();
+        let (taken, left): (Vec<_>, Vec<_>) = nodes
+            .into_iter()
+            .partition(|node| node.order_taken >= number);
         // A dead node accepts nothing, so waiting for it is pointless.
         if left.iter().all(|node| node.state == "dead") || Instant::now() >= deadline {
             return Ok((number, taken, left));
@@ -309,9 +378,19 @@ mod tests {
             quarantined: (2, 8 << 20),
             scrub,
         };
-        let (id, order_taken, order_pending, reported) = (1, 0, 0, 1);
-        let node =
-            |disks| Node { id, name: "s".into(), state: "alive".into(), reported, order_taken, order_pending, disks };
+        let id = 1;
+        let order_taken = 0;
+        let order_pending = 0;
+        let reported = 1;
+        let node = |disks| Node {
+            id,
+            name: "s".into(),
+            state: "alive".into(),
+            reported,
+            order_taken,
+            order_pending,
+            disks,
+        };
         let running = ScrubReport {
             state: ScrubState::Running,
             started_ns: 1,
@@ -320,10 +399,21 @@ mod tests {
             eta_ms: Some(90_000),
             ..ScrubReport::default()
         };
-        let text = lines(&[node(vec![disk(None, running), disk(Some("EIO"), running)]), node(vec![])]).join("\n");
-        for word in
-            ["25.0 %", "90 s", "2 (8.00 MiB)", "running", "DISK FAILED", "no report", "1 copy reported", "/d\\n"]
-        {
+        let text = lines(&[
+            node(vec![disk(None, running), disk(Some("EIO"), running)]),
+            node(vec![]),
+        ])
+        .join("\n");
+        for word in [
+            "25.0 %",
+            "90 s",
+            "2 (8.00 MiB)",
+            "running",
+            "DISK FAILED",
+            "no report",
+            "1 copy reported",
+            "/d\\n",
+        ] {
             assert!(text.contains(word), "{word}: {text}");
         }
         let json = disk_json(&disk(Some("EIO"), running));

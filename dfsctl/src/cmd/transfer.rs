@@ -81,18 +81,30 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
     let bar = Bar::new(context.out, &args.name);
     let uploaded = context.with_dfs(async |dfs| {
         let progress = |done, total| bar.set(done, total);
-        Ok(dfs_client::transfer::upload(dfs, &args.file, &remote, &manifests, args.resume, progress).await?)
+        Ok(dfs_client::transfer::upload(
+            dfs,
+            &args.file,
+            &remote,
+            &manifests,
+            args.resume,
+            progress,
+        )
+        .await?)
     });
     bar.clear();
     // Nothing may have been stored yet, or the manifest could not be written.
     let has_stored = || {
         let local = args.file.canonicalize();
-        let manifest = |local: PathBuf| dfs_client::transfer::manifest_path(&manifests, &local, &remote);
+        let manifest =
+            |local: PathBuf| dfs_client::transfer::manifest_path(&manifests, &local, &remote);
         local.is_ok_and(|local| dfs_client::transfer::lists_chunks(&manifest(local)))
     };
     let uploaded = uploaded.map_err(|failure| match &failure.hint {
         hint if !args.resume
-            && !matches!(failure.exit, Exit::Usage | Exit::NotFound | Exit::AlreadyExists)
+            && !matches!(
+                failure.exit,
+                Exit::Usage | Exit::NotFound | Exit::AlreadyExists
+            )
             && has_stored() =>
         {
             let resume = "`--resume` continues where this upload stopped";
@@ -103,7 +115,10 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
         }
         _ => failure,
     })?;
-    uploaded.remarks.iter().for_each(|remark| context.out.warn(remark));
+    uploaded
+        .remarks
+        .iter()
+        .for_each(|remark| context.out.warn(remark));
     if context.out.json {
         let mut object = file_json(&remote, &uploaded.attr);
         object.insert("reused_chunks".into(), uploaded.reused_chunks.into());
@@ -114,8 +129,11 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
         return context.out.value(&object);
     }
     if args.resume && uploaded.reused_chunks > 0 {
-        let (kept, sent) = (bytes(uploaded.reused_bytes), bytes(uploaded.sent_bytes));
-        context.out.note(format!("resumed: {kept} were stored already, {sent} were sent"));
+        let kept = bytes(uploaded.reused_bytes);
+        let sent = bytes(uploaded.sent_bytes);
+        context.out.note(format!(
+            "resumed: {kept} were stored already, {sent} were sent"
+        ));
     }
     transferred(context.out, "uploaded", &remote, &uploaded.attr)
 }
@@ -145,10 +163,17 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, Failure> {
     if let Some(dir) = &context.global.manifest_dir {
         return Ok(dir.clone());
     }
-    let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let state = absolute("XDG_STATE_HOME").or_else(|| absolute("HOME").map(|home| home.join(".local/state")));
+    let absolute = |name: &str| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    let state = absolute("XDG_STATE_HOME")
+        .or_else(|| absolute("HOME").map(|home| home.join(".local/state")));
     let message = "no directory for upload manifests: neither XDG_STATE_HOME nor HOME is set";
-    state.map(|dir| dir.join("dfs/uploads")).ok_or_else(|| Failure::usage(message).hint("give --manifest-dir DIR"))
+    state
+        .map(|dir| dir.join("dfs/uploads"))
+        .ok_or_else(|| Failure::usage(message).hint("give --manifest-dir DIR"))
 }
 
 fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), Failure> {
@@ -171,7 +196,10 @@ fn file_json(path: &[u8], attr: &Attr) -> Map<String, Value> {
     let mut object = Map::new();
     json_name(&mut object, "path", &from_root(path));
     object.insert("size".into(), attr.size.into());
-    object.insert("file_id".into(), attr.file_id.map(|id| id.to_string()).into());
+    object.insert(
+        "file_id".into(),
+        attr.file_id.map(|id| id.to_string()).into(),
+    );
     object.insert("ino".into(), attr.ino.0.into());
     object.insert("mtime_ns".into(), attr.mtime_ns.into());
     object
@@ -191,7 +219,9 @@ pub(super) fn list(context: &Context, args: &List) -> Result<(), Failure> {
             }
             // Links and special files are skipped: they have no content and no file id.
             let files = files.iter().filter(|file| file.attr.kind == FileKind::File);
-            let lines: Vec<String> = files.map(|file| listed(out, file, std::mem::take(&mut first))).collect();
+            let lines: Vec<String> = files
+                .map(|file| listed(out, file, std::mem::take(&mut first)))
+                .collect();
             out.lines(&lines)
         })
         .await?;
@@ -201,10 +231,22 @@ pub(super) fn list(context: &Context, args: &List) -> Result<(), Failure> {
 
 fn listed(out: Output, file: &ListedFile, first: bool) -> String {
     if out.json {
-        return format!("{}{}", if first { "" } else { "," }, Value::Object(file_json(&file.path, &file.attr)));
+        return format!(
+            "{}{}",
+            if first { "" } else { "," },
+            Value::Object(file_json(&file.path, &file.attr))
+        );
     }
-    let id = file.attr.file_id.map_or_else(|| "-".repeat(32), |id| id.to_string());
-    format!("{:>14}  {}  {id}  {}", file.attr.size, utc(file.attr.mtime_ns), escape(&from_root(&file.path)))
+    let id = file
+        .attr
+        .file_id
+        .map_or_else(|| "-".repeat(32), |id| id.to_string());
+    format!(
+        "{:>14}  {}  {id}  {}",
+        file.attr.size,
+        utc(file.attr.mtime_ns),
+        escape(&from_root(&file.path))
+    )
 }
 
 /// Fetches all pages and calls `each` with the files of each page.
@@ -235,12 +277,21 @@ pub(super) fn delete(context: &Context, args: &Delete) -> Result<(), Failure> {
             let (parent, name) = parent_and_name(path)?;
             let parent = dfs.resolve(&parent).await.on("cannot find", &parent)?;
             if let Some(id) = args.id
-                && dfs.lookup(parent.ino, &name).await.on("cannot delete", &cluster_path(path)?)?.file_id != Some(id)
+                && dfs
+                    .lookup(parent.ino, &name)
+                    .await
+                    .on("cannot delete", &cluster_path(path)?)?
+                    .file_id
+                    != Some(id)
             {
                 let path = escape(&from_root(path.as_bytes()));
-                return Err(Failure::not_found(format!("{path} was replaced in the meantime and is kept")));
+                return Err(Failure::not_found(format!(
+                    "{path} was replaced in the meantime and is kept"
+                )));
             }
-            dfs.unlink(parent.ino, &name).await.on("cannot delete", &cluster_path(path)?)?;
+            dfs.unlink(parent.ino, &name)
+                .await
+                .on("cannot delete", &cluster_path(path)?)?;
         }
         Ok(paths)
     })?;
@@ -250,12 +301,18 @@ pub(super) fn delete(context: &Context, args: &Delete) -> Result<(), Failure> {
             json_name(&mut object, "path", &from_root(path.as_bytes()));
             Value::Object(object)
         });
-        return context.out.value(&json!({ "deleted": deleted.collect::<Vec<_>>() }));
+        return context
+            .out
+            .value(&json!({ "deleted": deleted.collect::<Vec<_>>() }));
     }
     if context.out.quiet {
         return Ok(());
     }
-    paths.iter().try_for_each(|path| context.out.line(format!("deleted {}", escape(&from_root(path.as_bytes())))))
+    paths.iter().try_for_each(|path| {
+        context
+            .out
+            .line(format!("deleted {}", escape(&from_root(path.as_bytes()))))
+    })
 }
 
 /// All paths of the version `id`. The cluster has no index from versions to names, so this scans all files.
@@ -268,8 +325,9 @@ async fn names_of(dfs: &Dfs, id: FileId) -> Result<Vec<OsString>, Failure> {
     })
     .await?;
     if found.is_empty() {
-        return Err(Failure::not_found(format!("no file has the id {id}"))
-            .hint("a file gets a new id when it is replaced; `dfsctl list` shows the current ids"));
+        return Err(Failure::not_found(format!("no file has the id {id}")).hint(
+            "a file gets a new id when it is replaced; `dfsctl list` shows the current ids",
+        ));
     }
     Ok(found)
 }
@@ -284,7 +342,11 @@ struct Bar {
 impl Bar {
     fn new(out: Output, name: &OsStr) -> Self {
         let name = Path::new(name).file_name().unwrap_or(name);
-        Self { bar: OnceLock::new(), shown: out.shows_progress(), name: escape(name.as_bytes()) }
+        Self {
+            bar: OnceLock::new(),
+            shown: out.shows_progress(),
+            name: escape(name.as_bytes()),
+        }
     }
 
     fn set(&self, done: u64, total: u64) {
@@ -293,9 +355,13 @@ impl Bar {
         }
         let bar = self.bar.get_or_init(|| {
             // Ten updates per second look smooth and cost the terminal nothing.
-            let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10));
+            let bar =
+                ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10));
             let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";
-            bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
+            bar.set_style(
+                ProgressStyle::with_template(template)
+                    .unwrap_or_else(|_| ProgressStyle::default_bar()),
+            );
             bar.set_message(self.name.clone());
             bar.enable_steady_tick(Duration::from_millis(500));
             bar

@@ -143,18 +143,29 @@ pub(super) async fn before_now(dfs: &Dfs, ago: Duration) -> Result<i64, Failure>
 
 /// The time `ago` before `now_ns`. At least 1, because 0 means no limit.
 fn before(now_ns: i64, ago: Duration) -> i64 {
-    now_ns.saturating_sub(i64::try_from(ago.as_nanos()).unwrap_or(i64::MAX)).max(1)
+    now_ns
+        .saturating_sub(i64::try_from(ago.as_nanos()).unwrap_or(i64::MAX))
+        .max(1)
 }
 
 fn list(context: &Context, args: &List) -> Result<(), Failure> {
     let out = context.out;
-    let path = args.prefix.as_deref().unwrap_or_default().as_bytes().to_vec();
+    let path = args
+        .prefix
+        .as_deref()
+        .unwrap_or_default()
+        .as_bytes()
+        .to_vec();
     context.with_dfs(async |dfs| {
         let since_ns = match args.since {
             Some(Span(ago)) => before_now(dfs, ago).await?,
             None => 0,
         };
-        let filter = TrashFilter { path: path.into(), since_ns, ..TrashFilter::default() };
+        let filter = TrashFilter {
+            path: path.into(),
+            since_ns,
+            ..TrashFilter::default()
+        };
         let mut first = true;
         let mut is_begun = false;
         each_page(dfs, filter, |entries| {
@@ -162,8 +173,10 @@ fn list(context: &Context, args: &List) -> Result<(), Failure> {
             if !std::mem::replace(&mut is_begun, true) {
                 out.line(if out.json { "[" } else { HEADING })?;
             }
-            let lines: Vec<String> =
-                entries.iter().map(|entry| listed(out, entry, std::mem::take(&mut first))).collect();
+            let lines: Vec<String> = entries
+                .iter()
+                .map(|entry| listed(out, entry, std::mem::take(&mut first)))
+                .collect();
             out.lines(&lines)
         })
         .await?;
@@ -180,12 +193,22 @@ pub(super) async fn earlier(
     ino: Option<InodeId>,
     limit: usize,
 ) -> Result<Vec<TrashEntry>, Failure> {
-    let at_path = TrashFilter { path: path.to_vec().into(), whole: true, ..TrashFilter::default() };
-    let of_file = ino.map(|ino| TrashFilter { ino: ino.0, ..TrashFilter::default() });
+    let at_path = TrashFilter {
+        path: path.to_vec().into(),
+        whole: true,
+        ..TrashFilter::default()
+    };
+    let of_file = ino.map(|ino| TrashFilter {
+        ino: ino.0,
+        ..TrashFilter::default()
+    });
     let mut found = BTreeMap::new();
     for filter in [Some(at_path), of_file].into_iter().flatten() {
         each_page(dfs, filter, |entries| {
-            for entry in entries.into_iter().filter(|entry| entry.path == path || ino == Some(InodeId(entry.ino))) {
+            for entry in entries
+                .into_iter()
+                .filter(|entry| entry.path == path || ino == Some(InodeId(entry.ino)))
+            {
                 found.insert((entry.at_ns, entry.file_id.clone()), entry);
                 if found.len() > limit {
                     found.pop_first();
@@ -198,14 +221,25 @@ pub(super) async fn earlier(
     Ok(found.into_values().rev().collect())
 }
 
-const HEADING: &str = "TIME (UTC)           REASON            SIZE  ID                                PATH";
+const HEADING: &str =
+    "TIME (UTC)           REASON            SIZE  ID                                PATH";
 
 fn listed(out: Output, entry: &TrashEntry, first: bool) -> String {
     if out.json {
-        return format!("{}{}", if first { "" } else { "," }, Value::Object(entry_json(entry)));
+        return format!(
+            "{}{}",
+            if first { "" } else { "," },
+            Value::Object(entry_json(entry))
+        );
     }
-    let (at, id, path) = (utc(entry.at_ns), hex(&entry.file_id), escape(&entry.path));
-    format!("{at}  {:<8}  {:>12}  {id}  {path}", reason(entry), entry.size)
+    let at = utc(entry.at_ns);
+    let id = hex(&entry.file_id);
+    let path = escape(&entry.path);
+    format!(
+        "{at}  {:<8}  {:>12}  {id}  {path}",
+        reason(entry),
+        entry.size
+    )
 }
 
 pub(super) fn reason(entry: &TrashEntry) -> &'static str {
@@ -255,7 +289,10 @@ fn restore(context: &Context, args: &Restore) -> Result<(), Failure> {
             return restore_below(context, dfs, args).await;
         }
         let entry = find(dfs, &args.what).await?;
-        let to = args.to.clone().unwrap_or_else(|| OsString::from_vec(entry.path.to_vec()));
+        let to = args
+            .to
+            .clone()
+            .unwrap_or_else(|| OsString::from_vec(entry.path.to_vec()));
         let access = Access::of_parent(&cluster_path(&to)?, &entry);
         restore_one(dfs, &entry, &to, args.parents.then_some(&access)).await?;
         Ok((vec![(entry, to)], vec![]))
@@ -266,10 +303,16 @@ fn restore(context: &Context, args: &Restore) -> Result<(), Failure> {
             .out
             .note("directories that were missing are open only to the owner of their files: check their permissions");
     }
-    match left.iter().filter(|(_, failure)| failure.exit != Exit::AlreadyExists).count() as u64 {
+    match left
+        .iter()
+        .filter(|(_, failure)| failure.exit != Exit::AlreadyExists)
+        .count() as u64
+    {
         0 => Ok(()),
-        n => Err(Failure::local(format!("{} could not be restored", counted(n, "file")))
-            .hint("restore them one by one with --to PATH")),
+        n => Err(
+            Failure::local(format!("{} could not be restored", counted(n, "file")))
+                .hint("restore them one by one with --to PATH"),
+        ),
     }
 }
 
@@ -293,33 +336,48 @@ fn report_restored(
             object.insert("message".into(), failure.message.clone().into());
             Value::Object(object)
         });
-        return context
-            .out
-            .value(&json!({ "restored": restored.collect::<Vec<_>>(), "left": left.collect::<Vec<_>>() }));
+        return context.out.value(
+            &json!({ "restored": restored.collect::<Vec<_>>(), "left": left.collect::<Vec<_>>() }),
+        );
     }
     name_left(context, left);
     if context.out.quiet {
         return Ok(());
     }
     if args.recursive {
-        return context.out.line(format!("{} restored", counted(done.len() as u64, "file")));
+        return context
+            .out
+            .line(format!("{} restored", counted(done.len() as u64, "file")));
     }
     done.iter().try_for_each(|(entry, to)| {
-        let (at, to) = (utc(entry.at_ns), escape(to.as_bytes()));
-        context.out.line(format!("restored {to}: {}, {} at {at} UTC", bytes(entry.size), reason(entry)))
+        let at = utc(entry.at_ns);
+        let to = escape(to.as_bytes());
+        context.out.line(format!(
+            "restored {to}: {}, {} at {at} UTC",
+            bytes(entry.size),
+            reason(entry)
+        ))
     })
 }
 
 /// Prints why each file stays in the trash.
 fn name_left(context: &Context, left: &[(OsString, Failure)]) {
-    left.iter().for_each(|(_, failure)| context.out.warn(&failure.message));
+    left.iter()
+        .for_each(|(_, failure)| context.out.warn(&failure.message));
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
 async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
     let missing = || Failure::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
-    if let Some(id) = what.to_str().filter(|text| !text.starts_with('/')).and_then(|text| text.parse::<FileId>().ok()) {
-        let filter = TrashFilter { file_id: id.as_bytes().to_vec().into(), ..TrashFilter::default() };
+    if let Some(id) = what
+        .to_str()
+        .filter(|text| !text.starts_with('/'))
+        .and_then(|text| text.parse::<FileId>().ok())
+    {
+        let filter = TrashFilter {
+            file_id: id.as_bytes().to_vec().into(),
+            ..TrashFilter::default()
+        };
         return dfs.list_trash(filter, None, 1).await?.entries.pop().ok_or_else(|| {
             missing().hint("`dfsctl trash list` shows what is in it; a file gets a new id each time it is written")
         });
@@ -333,10 +391,17 @@ async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
         Err(_) => None,
     };
     if let Some(entry) = earlier(dfs, &whole, file, 1).await?.pop() {
-        return Ok(TrashEntry { path: whole.into(), ..entry });
+        return Ok(TrashEntry {
+            path: whole.into(),
+            ..entry
+        });
     }
     let mut below = 0;
-    let filter = TrashFilter { path: path.clone().into(), whole: true, ..TrashFilter::default() };
+    let filter = TrashFilter {
+        path: path.clone().into(),
+        whole: true,
+        ..TrashFilter::default()
+    };
     each_page(dfs, filter, |entries| {
         below += entries.len() as u64;
         Ok(())
@@ -382,14 +447,28 @@ impl Access {
                 }
             }
         }
-        Self { owners, own: owner(), mode: masked(0o777) }
+        Self {
+            owners,
+            own: owner(),
+            mode: masked(0o777),
+        }
     }
 
     /// For a single file that is restored to `path`. The directories above its own may be for others too.
     fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
-        let parent = path.iter().rposition(|byte| *byte == b'/').map(|at| path[..at].to_vec());
-        let owners = parent.map(|dir| (dir, Some((entry.uid, entry.gid)))).into_iter().collect();
-        Self { owners, own: owner(), mode: masked(0o777) }
+        let parent = path
+            .iter()
+            .rposition(|byte| *byte == b'/')
+            .map(|at| path[..at].to_vec());
+        let owners = parent
+            .map(|dir| (dir, Some((entry.uid, entry.gid))))
+            .into_iter()
+            .collect();
+        Self {
+            owners,
+            own: owner(),
+            mode: masked(0o777),
+        }
     }
 
     /// Mode, user and group. Whoever restores the files of another user must not open them to all; a directory with the
@@ -403,7 +482,12 @@ impl Access {
 }
 
 /// Restores a file. Makes its missing directories if `parents` tells how.
-async fn restore_one(dfs: &Dfs, entry: &TrashEntry, to: &OsStr, parents: Option<&Access>) -> Result<(), Failure> {
+async fn restore_one(
+    dfs: &Dfs,
+    entry: &TrashEntry,
+    to: &OsStr,
+    parents: Option<&Access>,
+) -> Result<(), Failure> {
     let (parent, name) = parent_and_name(to)?;
     let path = cluster_path(to)?;
     let dir = match dfs.resolve(&parent).await {
@@ -415,8 +499,11 @@ async fn restore_one(dfs: &Dfs, entry: &TrashEntry, to: &OsStr, parents: Option<
             dfs.resolve(&parent).await.on("cannot find", &parent)?
         }
         Err(error) if error.code == ErrorCode::NotFound => {
-            return Err(Failure::not_found(format!("cannot restore /{}: its directory is gone", escape(&path)))
-                .hint("--parents makes it again, --to PATH restores to another place"));
+            return Err(Failure::not_found(format!(
+                "cannot restore /{}: its directory is gone",
+                escape(&path)
+            ))
+            .hint("--parents makes it again, --to PATH restores to another place"));
         }
         found => found.on("cannot find", &parent)?,
     };
@@ -442,14 +529,23 @@ type RestoredBelow = (Vec<(TrashEntry, OsString)>, Vec<(OsString, Failure)>);
 fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
     let below = [&entry.path[..], b"/"].concat();
     let next = all.partition_point(|other| other.path < below);
-    all.get(next).is_some_and(|other| other.path.starts_with(&below))
+    all.get(next)
+        .is_some_and(|other| other.path.starts_with(&below))
 }
 
 /// Restores the newest version of every path below a directory. A file is skipped and reported if its path is in use,
 /// or if it cannot be restored, for example because one of its parent directories is now a file.
-async fn restore_below(context: &Context, dfs: &Dfs, args: &Restore) -> Result<RestoredBelow, Failure> {
+async fn restore_below(
+    context: &Context,
+    dfs: &Dfs,
+    args: &Restore,
+) -> Result<RestoredBelow, Failure> {
     let path = cluster_path(&args.what)?;
-    let filter = TrashFilter { path: path.clone().into(), whole: true, ..TrashFilter::default() };
+    let filter = TrashFilter {
+        path: path.clone().into(),
+        whole: true,
+        ..TrashFilter::default()
+    };
     // The newest version of a path comes last, possibly on the next page.
     let mut newest: Vec<TrashEntry> = Vec::new();
     each_page(dfs, filter, |entries| {
@@ -463,17 +559,29 @@ async fn restore_below(context: &Context, dfs: &Dfs, args: &Restore) -> Result<R
     })
     .await?;
     if newest.is_empty() {
-        let missing = Failure::not_found(format!("nothing below {} is in the trash", escape(args.what.as_bytes())));
-        return Err(missing.hint(wrong_root(&path).unwrap_or_else(|| "`dfsctl trash list` shows what is in it".into())));
+        let missing = Failure::not_found(format!(
+            "nothing below {} is in the trash",
+            escape(args.what.as_bytes())
+        ));
+        return Err(missing.hint(
+            wrong_root(&path).unwrap_or_else(|| "`dfsctl trash list` shows what is in it".into()),
+        ));
     }
-    let (mut done, mut left) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut left = Vec::new();
     let bar = match context.out.shows_progress() {
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
     };
     let access = Access::new(&newest);
-    let is_above: Vec<bool> = newest.iter().map(|entry| is_above(entry, &newest)).collect();
-    let (above, others): (Vec<_>, Vec<_>) = newest.into_iter().zip(is_above).partition(|(_, is_above)| *is_above);
+    let is_above: Vec<bool> = newest
+        .iter()
+        .map(|entry| is_above(entry, &newest))
+        .collect();
+    let (above, others): (Vec<_>, Vec<_>) = newest
+        .into_iter()
+        .zip(is_above)
+        .partition(|(_, is_above)| *is_above);
     for (entries, in_flight) in [(above, 1), (others, RESTORES_IN_FLIGHT_MAX)] {
         let restored = stream::iter(entries).map(async |(entry, _)| {
             let to = OsString::from_vec(entry.path.to_vec());
@@ -496,11 +604,18 @@ async fn restore_below(context: &Context, dfs: &Dfs, args: &Restore) -> Result<R
         }
     }
     bar.finish_and_clear();
-    if done.is_empty() && left.iter().all(|(_, failure)| failure.exit == Exit::AlreadyExists) {
+    if done.is_empty()
+        && left
+            .iter()
+            .all(|(_, failure)| failure.exit == Exit::AlreadyExists)
+    {
         name_left(context, &left);
         return Err(Failure::of(
             ErrorCode::AlreadyExists,
-            format!("nothing was restored: {} already there", counted(left.len() as u64, "file")),
+            format!(
+                "nothing was restored: {} already there",
+                counted(left.len() as u64, "file")
+            ),
         )
         .hint("nothing is overwritten: restore single files with --to PATH"));
     }
@@ -511,15 +626,27 @@ async fn restore_below(context: &Context, dfs: &Dfs, args: &Restore) -> Result<R
 /// trash while the user is being asked is not part of the question.
 fn removed_before(now_ns: i64, ago: Option<Span>) -> TrashFilter {
     let until_ns = before(now_ns, ago.map_or(Duration::ZERO, |Span(ago)| ago));
-    TrashFilter { whole: true, until_ns, ..TrashFilter::default() }
+    TrashFilter {
+        whole: true,
+        until_ns,
+        ..TrashFilter::default()
+    }
 }
 
 fn empty(context: &Context, args: &Empty) -> Result<(), Failure> {
-    let path = args.path.as_deref().map(cluster_path).transpose()?.unwrap_or_default();
+    let path = args
+        .path
+        .as_deref()
+        .map(cluster_path)
+        .transpose()?
+        .unwrap_or_default();
     let out = context.out;
     let (versions, size) = context.with_dfs(async |dfs| {
         let now_ns = dfs.cluster_status().await?.now_ns;
-        let filter = TrashFilter { path: path.into(), ..removed_before(now_ns, args.older) };
+        let filter = TrashFilter {
+            path: path.into(),
+            ..removed_before(now_ns, args.older)
+        };
         if !args.yes {
             let (versions, size) = give_up(dfs, &filter, true).await?;
             if versions == 0 {
@@ -537,16 +664,23 @@ fn empty(context: &Context, args: &Empty) -> Result<(), Failure> {
     }
     match versions {
         0 => out.line("nothing to delete"),
-        _ => out.line(format!("deleted {} of {}", counted(versions, "version"), bytes(size))),
+        _ => out.line(format!(
+            "deleted {} of {}",
+            counted(versions, "version"),
+            bytes(size)
+        )),
     }
 }
 
 /// Drops all matching versions from the trash. With `dry_run`, only counts them.
 async fn give_up(dfs: &Dfs, filter: &TrashFilter, dry_run: bool) -> Result<(u64, u64), Failure> {
-    let (mut versions, mut size, mut after) = (0, 0_u64, None);
+    let mut versions = 0;
+    let mut size = 0_u64;
+    let mut after = None;
     loop {
         let page = dfs.empty_trash(filter.clone(), after, dry_run).await?;
-        (versions, size) = (versions + page.versions, size.saturating_add(page.bytes));
+        versions = versions + page.versions;
+        size = size.saturating_add(page.bytes);
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok((versions, size)),
@@ -564,9 +698,11 @@ fn words(versions: u64, size: u64) -> String {
 /// The user declined, or there is no terminal to ask on.
 pub(super) async fn confirm(out: Output, what: &str) -> Result<(), Failure> {
     if out.json || !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{what} would be deleted for good")).hint("--yes does it without asking"));
+        return Err(Failure::usage(format!("{what} would be deleted for good"))
+            .hint("--yes does it without asking"));
     }
-    let asked = write!(io::stderr(), "delete {what} for good? [y/N] ").and_then(|()| io::stderr().flush());
+    let asked =
+        write!(io::stderr(), "delete {what} for good? [y/N] ").and_then(|()| io::stderr().flush());
     asked.map_err(|error| Failure::io("cannot ask", &error))?;
     // In a separate thread, so that Ctrl-C interrupts the wait for an answer.
     let read = || -> io::Result<String> {
@@ -574,8 +710,14 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), Failure> {
         io::stdin().lock().read_line(&mut answer)?;
         Ok(answer)
     };
-    let answer = tokio::task::spawn_blocking(read).await.map_err(io::Error::other).flatten();
-    match answer.map_err(|error| Failure::io("cannot read the answer", &error))?.trim() {
+    let answer = tokio::task::spawn_blocking(read)
+        .await
+        .map_err(io::Error::other)
+        .flatten();
+    match answer
+        .map_err(|error| Failure::io("cannot read the answer", &error))?
+        .trim()
+    {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure::local("nothing was deleted")),
     }
@@ -591,23 +733,35 @@ fn retention(context: &Context, args: &Retention) -> Result<(), Failure> {
                 confirm(context.out, &words(older.0, older.1)).await?;
             }
         }
-        Ok((older, dfs.trash_retention(args.time.map(|time| time.0)).await?))
+        Ok((
+            older,
+            dfs.trash_retention(args.time.map(|time| time.0)).await?,
+        ))
     })?;
     if context.out.json {
         let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         let given_up = json!({ "versions": older.0, "bytes": older.1 });
-        return context.out.value(&json!({ "retention_ms": ms, "versions": versions, "given_up": given_up }));
+        return context
+            .out
+            .value(&json!({ "retention_ms": ms, "versions": versions, "given_up": given_up }));
     }
     if older.0 > 0 {
-        context.out.line(format!("now deleting {} of {}", counted(older.0, "version"), bytes(older.1)))?;
+        context.out.line(format!(
+            "now deleting {} of {}",
+            counted(older.0, "version"),
+            bytes(older.1)
+        ))?;
     }
     // The leader's count still includes the versions that it is about to drop.
     let kept = counted(versions.saturating_sub(older.0), "version");
     match retention {
-        Duration::ZERO => context.out.line(format!("nothing is kept; {kept} in the trash")),
-        time => {
-            context.out.line(format!("removed and replaced content is kept for {}; {kept} in the trash", Span(time)))
-        }
+        Duration::ZERO => context
+            .out
+            .line(format!("nothing is kept; {kept} in the trash")),
+        time => context.out.line(format!(
+            "removed and replaced content is kept for {}; {kept} in the trash",
+            Span(time)
+        )),
     }
 }
 
@@ -617,17 +771,48 @@ mod tests {
 
     #[test]
     fn directories_go_to_the_one_owner_of_their_files() {
-        let entry = |path: &'static str, uid| TrashEntry { path: path.into(), uid, gid: uid, ..TrashEntry::default() };
-        let (own, mode) = ((0, 0), 0o755);
-        let entries =
-            [entry("/home/ann/x/f", 7), entry("/home/ann/y", 7), entry("/home/bob/f", 8), entry("/home/own/f", 0)];
-        let entries = [&entries[..], &[TrashEntry { gid: 9, ..entry("/home/ann/z", 7) }]].concat();
-        let access = Access { own, mode, ..Access::new(&entries) };
+        let entry = |path: &'static str, uid| TrashEntry {
+            path: path.into(),
+            uid,
+            gid: uid,
+            ..TrashEntry::default()
+        };
+        let own = (0, 0);
+        let mode = 0o755;
+        let entries = [
+            entry("/home/ann/x/f", 7),
+            entry("/home/ann/y", 7),
+            entry("/home/bob/f", 8),
+            entry("/home/own/f", 0),
+        ];
+        let entries = [
+            &entries[..],
+            &[TrashEntry {
+                gid: 9,
+                ..entry("/home/ann/z", 7)
+            }],
+        ]
+        .concat();
+        let access = Access {
+            own,
+            mode,
+            ..Access::new(&entries)
+        };
         let of = |dir: &str| access.of(dir.as_bytes());
         assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
-        assert_eq!([of("home/ann"), of("home/ann/x"), of("home/bob")], [7, 7, 8].map(|id| (0o700, (id, id))));
-        let single = Access { own, mode, ..Access::of_parent(b"srv/a/f", &entry("f", 7)) };
-        assert_eq!([single.of(b"srv"), single.of(b"srv/a")], [(mode, own), (0o700, (7, 7))]);
+        assert_eq!(
+            [of("home/ann"), of("home/ann/x"), of("home/bob")],
+            [7, 7, 8].map(|id| (0o700, (id, id)))
+        );
+        let single = Access {
+            own,
+            mode,
+            ..Access::of_parent(b"srv/a/f", &entry("f", 7))
+        };
+        assert_eq!(
+            [single.of(b"srv"), single.of(b"srv/a")],
+            [(mode, own), (0o700, (7, 7))]
+        );
     }
 
     #[test]
@@ -636,6 +821,9 @@ mod tests {
             let ago = ago.map(|seconds| Span(Duration::from_secs(seconds)));
             removed_before(5_000_000_000, ago).until_ns
         };
-        assert_eq!([None, Some(2), Some(9)].map(until_ns), [5_000_000_000, 3_000_000_000, 1]);
+        assert_eq!(
+            [None, Some(2), Some(9)].map(until_ns),
+            [5_000_000_000, 3_000_000_000, 1]
+        );
     }
 }

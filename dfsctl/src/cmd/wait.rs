@@ -50,7 +50,8 @@ pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
         let deadline = Instant::now() + patience.0;
         let mut last: Option<Status> = None;
         let mut answered = Instant::now();
-        let (mut told, mut first) = (None, None);
+        let mut told = None;
+        let mut first = None;
         loop {
             let error = match timeout_at(deadline, dfs.cluster_status()).await {
                 Ok(Ok(wire)) => {
@@ -60,11 +61,16 @@ pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
                     if status.healthy && (arriving == 0 || begun.elapsed() >= ARRIVAL_MAX) {
                         return Ok((Some(status), None));
                     }
-                    if !status.healthy && told.is_none_or(|told: Instant| told.elapsed() >= REMARK_INTERVAL) {
-                        context.out.note(format!("waiting: {}", status.problems.join("; ")));
+                    if !status.healthy
+                        && told.is_none_or(|told: Instant| told.elapsed() >= REMARK_INTERVAL)
+                    {
+                        context
+                            .out
+                            .note(format!("waiting: {}", status.problems.join("; ")));
                         told = Some(Instant::now());
                     }
-                    (last, answered) = (Some(status), Instant::now());
+                    last = Some(status);
+                    answered = Instant::now();
                     None
                 }
                 Ok(Err(failed)) => {
@@ -94,16 +100,21 @@ pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
     match failure {
         Some(failure) => Err(failure),
         None if context.out.json || context.out.quiet => Ok(()),
-        None => context.out.lines(&last.map(|status| status.summary()).unwrap_or_default()),
+        None => context
+            .out
+            .lines(&last.map(|status| status.summary()).unwrap_or_default()),
     }
 }
 
 fn give_up(last: Option<&Status>, patience: Span) -> Failure {
     match last {
-        Some(status) if status.healthy => {
-            Failure::unhealthy(format!("the last copies of new chunks have not arrived within {patience}"))
-        }
-        Some(status) => Failure::unhealthy(format!("not healthy within {patience}: {}", status.problems.join("; "))),
+        Some(status) if status.healthy => Failure::unhealthy(format!(
+            "the last copies of new chunks have not arrived within {patience}"
+        )),
+        Some(status) => Failure::unhealthy(format!(
+            "not healthy within {patience}: {}",
+            status.problems.join("; ")
+        )),
         None => Failure::unreachable(format!("no metadata leader answered within {patience}")),
     }
 }
@@ -117,6 +128,9 @@ mod tests {
     fn an_answer_decides_between_unhealthy_and_unreachable() {
         let patience = Span(Duration::from_secs(1));
         assert_eq!(give_up(None, patience).exit, Exit::Unreachable);
-        assert_eq!(give_up(Some(&Status::without_leader(vec![])), patience).exit, Exit::Unhealthy);
+        assert_eq!(
+            give_up(Some(&Status::without_leader(vec![])), patience).exit,
+            Exit::Unhealthy
+        );
     }
 }

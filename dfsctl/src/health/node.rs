@@ -82,7 +82,9 @@ impl From<v1::DiskReport> for Disk {
             chunk_count: wire.chunk_count,
             quarantined_copies: wire.quarantined_copies,
             quarantined_bytes: wire.quarantined_bytes,
-            scrub_paused: wire.scrub.is_some_and(|scrub| scrub.state() == v1::ScrubState::Paused),
+            scrub_paused: wire
+                .scrub
+                .is_some_and(|scrub| scrub.state() == v1::ScrubState::Paused),
         }
     }
 }
@@ -102,7 +104,12 @@ pub struct Cost {
 
 impl Cost {
     pub(super) fn words(self) -> String {
-        let Self { lost_chunks, lost_bytes, endangered_chunks, .. } = self;
+        let Self {
+            lost_chunks,
+            lost_bytes,
+            endangered_chunks,
+            ..
+        } = self;
         let lost = match lost_chunks {
             0 => "0 chunks lost".to_owned(),
             n => format!("{} LOST ({})", counted(n, "chunk"), bytes(lost_bytes)),
@@ -113,7 +120,8 @@ impl Cost {
 
 impl Node {
     pub(crate) fn new(wire: v1::NodeStatus) -> Self {
-        let state = dfs_proto::convert::state(wire.state).map_or_else(|_| "unknown".into(), |state| state.to_string());
+        let state = dfs_proto::convert::state(wire.state)
+            .map_or_else(|_| "unknown".into(), |state| state.to_string());
         let admin = admin_name(wire.admin());
         Self {
             id: wire.node_id,
@@ -144,12 +152,19 @@ impl Node {
     /// Describes what the loss of this node would cost; empty if the node does not serve.
     #[must_use]
     pub(crate) fn cost(&self) -> String {
-        if self.serves() { self.if_it_fails.words() } else { String::new() }
+        if self.serves() {
+            self.if_it_fails.words()
+        } else {
+            String::new()
+        }
     }
 
     /// Whether the copies on this node count as live.
     pub(super) fn serves(&self) -> bool {
-        matches!(self.state.as_str(), "alive" | "suspect" | "draining" | "maintenance")
+        matches!(
+            self.state.as_str(),
+            "alive" | "suspect" | "draining" | "maintenance"
+        )
     }
 
     /// Whether it takes new chunks and has little space left for them. `spare` per mille of what it holds are deleted when
@@ -173,27 +188,43 @@ impl Node {
                 );
                 // Chunks of draining nodes are copied last, so the drain ends when the whole repair does.
                 // Chunks of removed files that are still open do not count there, so they have no estimate.
-                let eta = repair.eta_ms.filter(|_| self.rests_chunks > 0 && repair.lacking_copies > 0);
+                let eta = repair
+                    .eta_ms
+                    .filter(|_| self.rests_chunks > 0 && repair.lacking_copies > 0);
                 let eta = match eta {
                     Some(ms) => format!(", done in {}", seconds(ms)),
-                    None if self.rests_chunks > 0 && repair.active == 0 && repair.bytes_per_s == 0 => format!(
-                        "; nothing is being copied at the moment: `dfsctl node drain {} --dry-run` shows what is in the way",
-                        self.name
-                    ),
+                    None if self.rests_chunks > 0
+                        && repair.active == 0
+                        && repair.bytes_per_s == 0 =>
+                    {
+                        format!(
+                            "; nothing is being copied at the moment: `dfsctl node drain {} --dry-run` shows what is in the way",
+                            self.name
+                        )
+                    }
                     None => String::new(),
                 };
-                Some(format!("{} is being drained: {left} at {}/s{eta}", self.name, bytes(repair.bytes_per_s)))
+                Some(format!(
+                    "{} is being drained: {left} at {}/s{eta}",
+                    self.name,
+                    bytes(repair.bytes_per_s)
+                ))
             }
-            "drained" => {
-                Some(format!("{0} is drained; to remove it from the cluster, run `dfsctl node remove {0}`", self.name))
-            }
+            "drained" => Some(format!(
+                "{0} is drained; to remove it from the cluster, run `dfsctl node remove {0}`",
+                self.name
+            )),
             "maintenance" => {
                 let silent = if self.state == "suspect" {
                     format!(": silent for {}", seconds(self.silent_ms))
                 } else {
                     String::new()
                 };
-                Some(format!("{} is in maintenance until {} UTC{silent}", self.name, utc(self.maintenance_until_ns)))
+                Some(format!(
+                    "{} is in maintenance until {} UTC{silent}",
+                    self.name,
+                    utc(self.maintenance_until_ns)
+                ))
             }
             _ => None,
         }
@@ -212,13 +243,25 @@ impl Node {
     /// The state for a table. The admin state follows in brackets if it adds something.
     #[must_use]
     pub(crate) fn state_words(&self) -> String {
-        let state = if self.state == "alive" { self.state.clone() } else { self.state.to_uppercase() };
-        if self.admin == "in service" || self.admin == self.state { state } else { format!("{state} ({})", self.admin) }
+        let state = if self.state == "alive" {
+            self.state.clone()
+        } else {
+            self.state.to_uppercase()
+        };
+        if self.admin == "in service" || self.admin == self.state {
+            state
+        } else {
+            format!("{state} ({})", self.admin)
+        }
     }
 
     /// A phrase that tells since when the node is in its current state, or an empty string.
     pub(super) fn since(&self) -> String {
-        if self.since_ns == 0 { String::new() } else { format!(" since {} UTC", utc(self.since_ns)) }
+        if self.since_ns == 0 {
+            String::new()
+        } else {
+            format!(" since {} UTC", utc(self.since_ns))
+        }
     }
 }
 

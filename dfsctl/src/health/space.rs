@@ -77,8 +77,20 @@ pub struct Doomed {
 
 impl From<v1::HeldFigure> for Held {
     fn from(wire: v1::HeldFigure) -> Self {
-        let v1::HeldFigure { versions, chunks, bytes, copies, copy_bytes } = wire;
-        Self { versions, chunks, bytes, copies, copy_bytes }
+        let v1::HeldFigure {
+            versions,
+            chunks,
+            bytes,
+            copies,
+            copy_bytes,
+        } = wire;
+        Self {
+            versions,
+            chunks,
+            bytes,
+            copies,
+            copy_bytes,
+        }
     }
 }
 
@@ -87,7 +99,8 @@ impl From<v1::SpaceHeld> for SpaceHeld {
         let short = wire.trash_chunks.unwrap_or_default();
         let pinned = wire.pinned.unwrap_or_default();
         let doomed = wire.doomed.into_iter().map(|on| Doomed {
-            state: dfs_proto::convert::state(on.state).map_or_else(|_| "unknown".into(), |state| state.to_string()),
+            state: dfs_proto::convert::state(on.state)
+                .map_or_else(|_| "unknown".into(), |state| state.to_string()),
             node: on.node,
             copies: on.copies,
             bytes: on.bytes,
@@ -126,9 +139,16 @@ impl SpaceHeld {
 
     /// Describes the content of the trash.
     pub(super) fn trash_words(&self) -> String {
-        let mut words = format!("{} in {}", bytes(self.trash.bytes), counted(self.trash.versions, "version"));
+        let mut words = format!(
+            "{} in {}",
+            bytes(self.trash.bytes),
+            counted(self.trash.versions, "version")
+        );
         if self.trash_short_of_copies > 0 {
-            words += &format!(", {} short of copies", counted(self.trash_short_of_copies, "chunk"));
+            words += &format!(
+                ", {} short of copies",
+                counted(self.trash_short_of_copies, "chunk")
+            );
         }
         if self.trash_given_up > 0 {
             words += &format!(", {} deleted early to free space", self.trash_given_up);

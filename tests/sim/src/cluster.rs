@@ -95,10 +95,19 @@ fn address(role: Role, number: u32) -> SocketAddr {
 }
 
 impl Cluster {
-    pub(crate) fn new(world: &World, seed: u64, root: &Path, counts: [u32; 3], defect: Option<Defect>) -> Self {
+    pub(crate) fn new(
+        world: &World,
+        seed: u64,
+        root: &Path,
+        counts: [u32; 3],
+        defect: Option<Defect>,
+    ) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
-        for (role, count) in [Role::Meta, Role::Storage, Role::Client].into_iter().zip(counts) {
+        for (role, count) in [Role::Meta, Role::Storage, Role::Client]
+            .into_iter()
+            .zip(counts)
+        {
             for number in 1..=count {
                 let prefix = match role {
                     Role::Meta => "meta",
@@ -111,15 +120,31 @@ impl Cluster {
                 let wall = (rng.below(4_000_000_000) as i64) - 2_000_000_000;
                 let node = world.add_machine(&name, drift, wall);
                 world.net().add_host(address(role, number).ip(), node);
-                processes.push(Process { node, role, name, number, starts: 0, window: Arc::default() });
+                processes.push(Process {
+                    node,
+                    role,
+                    name,
+                    number,
+                    starts: 0,
+                    window: Arc::default(),
+                });
             }
         }
         let shared = Arc::default();
-        Self { processes, root: root.to_owned(), shared, seed, defect, metas: counts[0] }
+        Self {
+            processes,
+            root: root.to_owned(),
+            shared,
+            seed,
+            defect,
+            metas: counts[0],
+        }
     }
 
     pub(crate) fn meta_addresses(&self) -> Vec<String> {
-        (1..=self.metas).map(|number| address(Role::Meta, number).to_string()).collect()
+        (1..=self.metas)
+            .map(|number| address(Role::Meta, number).to_string())
+            .collect()
     }
 
     pub(crate) fn disk(&self, at: usize) -> PathBuf {
@@ -127,16 +152,23 @@ impl Cluster {
     }
 
     pub(crate) fn of(&self, role: Role) -> Vec<usize> {
-        (0..self.processes.len()).filter(|at| self.processes[*at].role == role).collect()
+        (0..self.processes.len())
+            .filter(|at| self.processes[*at].role == role)
+            .collect()
     }
 
     /// Starts a process.
     pub(crate) fn start(&mut self, world: &World, at: usize) {
         let woken = world.net().power_on(world, self.processes[at].node);
         woken.into_iter().for_each(std::task::Waker::wake);
-        let (meta, seed) = (self.meta_addresses(), self.seed);
+        let meta = self.meta_addresses();
+        let seed = self.seed;
         let disk = self.disk(at);
-        let quorum = if self.defect == Some(Defect::QuorumOfOne) { 1 } else { 2 };
+        let quorum = if self.defect == Some(Defect::QuorumOfOne) {
+            1
+        } else {
+            2
+        };
         let process = &mut self.processes[at];
         process.starts += 1;
         process.window = Arc::default();
@@ -154,7 +186,10 @@ impl Cluster {
             }
             Role::Client => {
                 let seed = seed ^ (u64::from(process.number) << 32) ^ (process.starts << 40);
-                world.boot(process.node, workload::client(meta, name, seed, self.shared.clone()));
+                world.boot(
+                    process.node,
+                    workload::client(meta, name, seed, self.shared.clone()),
+                );
             }
         }
     }
@@ -163,7 +198,10 @@ impl Cluster {
     pub(crate) fn leading(&self) -> Option<usize> {
         self.of(Role::Meta).into_iter().find(|at| {
             let window = self.processes[*at].window();
-            window.raft.as_ref().is_some_and(|raft| raft.leadership().borrow().is_leader)
+            window
+                .raft
+                .as_ref()
+                .is_some_and(|raft| raft.leadership().borrow().is_leader)
         })
     }
 
@@ -179,10 +217,21 @@ pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
 }
 
-fn meta_args(name: &str, number: u32, meta: &[String], disk: &Path, quorum: u32, seed: u64) -> Vec<OsString> {
-    let peers: Vec<_> = (1..).zip(meta).map(|(n, address)| format!("meta-{n}={address}")).collect();
+fn meta_args(
+    name: &str,
+    number: u32,
+    meta: &[String],
+    disk: &Path,
+    quorum: u32,
+    seed: u64,
+) -> Vec<OsString> {
+    let peers: Vec<_> = (1..)
+        .zip(meta)
+        .map(|(n, address)| format!("meta-{n}={address}"))
+        .collect();
     let listen = address(Role::Meta, number).to_string();
-    let (peers, quorum) = (peers.join(","), quorum.to_string());
+    let peers = peers.join(",");
+    let quorum = quorum.to_string();
     let trash = if seed.is_multiple_of(2) { "0s" } else { "3s" };
     let mut args: Vec<OsString> = [
         "dfs-meta",
@@ -219,7 +268,14 @@ fn meta_args(name: &str, number: u32, meta: &[String], disk: &Path, quorum: u32,
     .map(OsString::from)
     .collect();
     if !has_default_elections(seed) {
-        let elections = ["--raft-heartbeat", "200ms", "--election-min", "800ms", "--election-max", "1600ms"];
+        let elections = [
+            "--raft-heartbeat",
+            "200ms",
+            "--election-min",
+            "800ms",
+            "--election-max",
+            "1600ms",
+        ];
         args.extend(elections.map(OsString::from));
     }
     args.extend(["--data-dir".into(), disk.into()]);
@@ -228,7 +284,8 @@ fn meta_args(name: &str, number: u32, meta: &[String], disk: &Path, quorum: u32,
 
 fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64) -> Vec<OsString> {
     let listen = address(Role::Storage, number).to_string();
-    let (meta, rack) = (meta.join(","), format!("rack-{number}"));
+    let meta = meta.join(",");
+    let rack = format!("rack-{number}");
     let mut args: Vec<OsString> = [
         "dfs-storage",
         "--name",
@@ -255,15 +312,29 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
         args.extend(["--scrub-interval", "15s", "--scrub-tranquility", "1"].map(OsString::from));
     }
     // The disks of a machine lose power together, so both directories are on the same simulated disk.
-    let disks = if seed.is_multiple_of(3) { vec![disk.join("a"), disk.join("b")] } else { vec![disk.to_owned()] };
-    args.extend(disks.into_iter().flat_map(|disk| ["--data-dir".into(), disk.into()]));
+    let disks = if seed.is_multiple_of(3) {
+        vec![disk.join("a"), disk.join("b")]
+    } else {
+        vec![disk.to_owned()]
+    };
+    args.extend(
+        disks
+            .into_iter()
+            .flat_map(|disk| ["--data-dir".into(), disk.into()]),
+    );
     args
 }
 
 /// Scales the tunables of the control loops to the shorter times of the simulation.
 fn tunables(settings: control::Settings, defect: Option<Defect>) -> control::Settings {
     let seconds = Duration::from_secs;
-    let never_with = |cause: Defect, time: u64| seconds(if defect == Some(cause) { 24 * 3600 } else { time });
+    let never_with = |cause: Defect, time: u64| {
+        seconds(if defect == Some(cause) {
+            24 * 3600
+        } else {
+            time
+        })
+    };
     control::Settings {
         unknown_grace: never_with(Defect::OrphansKept, 26),
         inventory_interval: seconds(30),
@@ -293,7 +364,8 @@ fn ended(window: &Mutex<Window>, name: &str, why: String) {
 async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, window: Arc<Mutex<Window>>) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
-    let started = dfs_meta::server::Server::start_with(&config, tunables(config.control(), defect)).await;
+    let started =
+        dfs_meta::server::Server::start_with(&config, tunables(config.control(), defect)).await;
     match started {
         Ok(mut server) => {
             window.lock().raft = Some(server.raft());

@@ -36,8 +36,15 @@ impl FileState {
 enum Change {
     Created(PathBuf),
     MadeDir(PathBuf),
-    Renamed { from: PathBuf, to: PathBuf, replaced: Option<PathBuf> },
-    Removed { path: PathBuf, kept: PathBuf },
+    Renamed {
+        from: PathBuf,
+        to: PathBuf,
+        replaced: Option<PathBuf>,
+    },
+    Removed {
+        path: PathBuf,
+        kept: PathBuf,
+    },
 }
 
 impl Change {
@@ -79,18 +86,34 @@ pub(crate) struct Disks {
 impl Disks {
     pub(crate) fn new(root: PathBuf) -> Self {
         let grave = root.join(".removed");
-        let (fds, files, changes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        Self { root, grave, graves: 0, fds, files, changes, forgets_inherited: false }
+        let fds = BTreeMap::new();
+        let files = BTreeMap::new();
+        let changes = Vec::new();
+        Self {
+            root,
+            grave,
+            graves: 0,
+            fds,
+            files,
+            changes,
+            forgets_inherited: false,
+        }
     }
 
     fn changed(&mut self, change: Change) {
-        self.changes.push(Unsynced { change, inherited: false });
+        self.changes.push(Unsynced {
+            change,
+            inherited: false,
+        });
     }
 
     /// Marks the unsynced changes of node `name` as made by an earlier process.
     pub(crate) fn outlive(&mut self, name: &str) {
         let disk = self.root.join(name);
-        self.changes.iter_mut().filter(|entry| entry.change.is_on(&disk)).for_each(|entry| entry.inherited = true);
+        self.changes
+            .iter_mut()
+            .filter(|entry| entry.change.is_on(&disk))
+            .for_each(|entry| entry.inherited = true);
     }
 
     /// Removes the directory of all disks from a message, because it differs from run to run.
@@ -110,7 +133,13 @@ impl Disks {
         self.fds.insert(fd, path.to_owned());
         if is_new {
             self.changed(Change::Created(path.to_owned()));
-            self.files.insert(path.to_owned(), FileState { synced_len: Some(0), undo: Vec::new() });
+            self.files.insert(
+                path.to_owned(),
+                FileState {
+                    synced_len: Some(0),
+                    undo: Vec::new(),
+                },
+            );
         }
     }
 
@@ -119,12 +148,16 @@ impl Disks {
     }
 
     pub(crate) fn before_write(&mut self, fd: RawFd, offset: Option<u64>, length: u64) {
-        let Some(path) = self.fds.get(&fd).cloned() else { return };
+        let Some(path) = self.fds.get(&fd).cloned() else {
+            return;
+        };
         let size = || fs::metadata(&path).map_or(0, |meta| meta.len());
         let state = self.files.entry(path.clone()).or_default();
         let known = *state.synced_len.get_or_insert_with(size);
         // In the simulated programs, writes without an offset only append, so there is nothing to undo.
-        let Some(at) = offset.filter(|at| *at < known) else { return };
+        let Some(at) = offset.filter(|at| *at < known) else {
+            return;
+        };
         let mut old = vec![0; (length.min(known - at)) as usize];
         if let Ok(file) = OpenOptions::new().read(true).open(&path)
             && file.read_exact_at(&mut old, at).is_ok()
@@ -149,7 +182,9 @@ impl Disks {
     }
 
     pub(crate) fn synced(&mut self, fd: RawFd) {
-        let Some(path) = self.fds.get(&fd).cloned() else { return };
+        let Some(path) = self.fds.get(&fd).cloned() else {
+            return;
+        };
         if path.is_dir() {
             self.sync_dir(&path);
         } else {
@@ -161,21 +196,28 @@ impl Disks {
         // If the directory itself is not durable yet, its entries may still disappear with it. The crash decides this.
         let forgets = self.forgets_inherited;
         self.keep(|entry| {
-            let is_here = entry.change.dir().is_some_and(|of| of.as_os_str() == dir.as_os_str());
+            let is_here = entry
+                .change
+                .dir()
+                .is_some_and(|of| of.as_os_str() == dir.as_os_str());
             !is_here || forgets && entry.inherited
         });
     }
 
     /// Makes everything on the disk that contains `path` durable.
     pub(crate) fn synced_all(&mut self, path: &Path) {
-        let Some(disk) = self.disk_of(path) else { return };
+        let Some(disk) = self.disk_of(path) else {
+            return;
+        };
         self.files.retain(|path, _| !path.starts_with(&disk));
         self.keep(|entry| !entry.change.is_on(&disk));
     }
 
     /// Keeps the selected changes as unsynced and makes all others durable.
     fn keep(&mut self, is_kept: impl Fn(&Unsynced) -> bool) {
-        let (kept, durable) = std::mem::take(&mut self.changes).into_iter().partition(is_kept);
+        let (kept, durable) = std::mem::take(&mut self.changes)
+            .into_iter()
+            .partition(is_kept);
         self.changes = kept;
         durable.iter().for_each(|entry| bury(&entry.change));
     }
@@ -203,7 +245,11 @@ impl Disks {
         if !from.exists() || !to.parent().is_some_and(Path::is_dir) {
             return Err(libc::ENOENT);
         }
-        let replaced = if to.is_file() { Some(self.move_to_grave(to)?) } else { None };
+        let replaced = if to.is_file() {
+            Some(self.move_to_grave(to)?)
+        } else {
+            None
+        };
         fs::rename(from, to).map_err(errno)?;
         if let Some(state) = self.files.remove(from) {
             self.files.insert(to.to_owned(), state);
@@ -211,7 +257,11 @@ impl Disks {
         for held in self.fds.values_mut().filter(|held| *held == from) {
             *held = to.to_owned();
         }
-        self.changed(Change::Renamed { from: from.to_owned(), to: to.to_owned(), replaced });
+        self.changed(Change::Renamed {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            replaced,
+        });
         Ok(())
     }
 
@@ -223,7 +273,10 @@ impl Disks {
             return Err(libc::ENOENT);
         }
         let kept = self.move_to_grave(path)?;
-        self.changed(Change::Removed { path: path.to_owned(), kept });
+        self.changed(Change::Removed {
+            path: path.to_owned(),
+            kept,
+        });
         Ok(())
     }
 
@@ -235,18 +288,34 @@ impl Disks {
     pub(crate) fn crash(&mut self, disk: &Path, rng: &mut Rng) -> String {
         let _bypass = Bypass::new();
         self.fds.retain(|_, path| !path.starts_with(disk));
-        let (mine, others): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.changes).into_iter().partition(|entry| entry.change.is_on(disk));
+        let (mine, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes)
+            .into_iter()
+            .partition(|entry| entry.change.is_on(disk));
         self.changes = others;
-        let keep = if mine.is_empty() { 0 } else { rng.below(mine.len() as u64 + 1) as usize };
+        let keep = if mine.is_empty() {
+            0
+        } else {
+            rng.below(mine.len() as u64 + 1) as usize
+        };
         let undone = mine.len() - keep;
         for (at, Unsynced { change, .. }) in mine.into_iter().enumerate().rev() {
-            if at < keep { bury(&change) } else { self.undo(change) }
+            if at < keep {
+                bury(&change)
+            } else {
+                self.undo(change)
+            }
         }
         let mut torn = 0;
-        let paths: Vec<PathBuf> = self.files.keys().filter(|path| path.starts_with(disk)).cloned().collect();
+        let paths: Vec<PathBuf> = self
+            .files
+            .keys()
+            .filter(|path| path.starts_with(disk))
+            .cloned()
+            .collect();
         for path in paths {
-            let Some(state) = self.files.remove(&path).filter(|state| !state.is_clean()) else { continue };
+            let Some(state) = self.files.remove(&path).filter(|state| !state.is_clean()) else {
+                continue;
+            };
             torn += 1;
             lose(&path, state, rng);
         }
@@ -294,7 +363,11 @@ impl Disks {
 
 fn bury(change: &Change) {
     let kept = match change {
-        Change::Renamed { replaced: Some(kept), .. } | Change::Removed { kept, .. } => kept,
+        Change::Renamed {
+            replaced: Some(kept),
+            ..
+        }
+        | Change::Removed { kept, .. } => kept,
         Change::Renamed { .. } | Change::Created(_) | Change::MadeDir(_) => return,
     };
     let _bypass = Bypass::new();
@@ -303,7 +376,9 @@ fn bury(change: &Change) {
 
 /// Undoes all, a part, or none of the unsynced changes of a file.
 fn lose(path: &Path, state: FileState, rng: &mut Rng) {
-    let Ok(file) = OpenOptions::new().read(true).write(true).open(path) else { return };
+    let Ok(file) = OpenOptions::new().read(true).write(true).open(path) else {
+        return;
+    };
     let size = file.metadata().map_or(0, |meta| meta.len());
     let synced = state.synced_len.unwrap_or(size);
     let mode = rng.below(3);
@@ -316,7 +391,11 @@ fn lose(path: &Path, state: FileState, rng: &mut Rng) {
         }
     }
     if size > synced {
-        let end = if mode == 1 { synced } else { rng.range(synced, size + 1) };
+        let end = if mode == 1 {
+            synced
+        } else {
+            rng.range(synced, size + 1)
+        };
         let _ = file.set_len(end);
         // The new size may reach the disk before the data.
         if mode == 2 && end > synced && rng.once_in(3) {

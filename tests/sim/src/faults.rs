@@ -41,7 +41,13 @@ impl Faults {
             // A group that is too small could not restore the data of the node.
             (nodes.len() > 2 && rng.once_in(2)).then(|| *rng.pick(&nodes))
         });
-        Self { rng, remedies: Vec::new(), victims, names_only: false, log: Vec::new() }
+        Self {
+            rng,
+            remedies: Vec::new(),
+            victims,
+            names_only: false,
+            log: Vec::new(),
+        }
     }
 
     /// Time to wait before the next step.
@@ -51,7 +57,10 @@ impl Faults {
 
     fn note(&mut self, world: &World, line: String) {
         world.note(&line);
-        self.log.push(format!("{:>9.3} {line}", world.now() as f64 / SECOND as f64));
+        self.log.push(format!(
+            "{:>9.3} {line}",
+            world.now() as f64 / SECOND as f64
+        ));
     }
 
     fn later(&mut self, world: &World, from: Ns, to: Ns, remedy: Remedy) {
@@ -65,8 +74,9 @@ impl Faults {
             self.bury(world, cluster, at, all);
         }
         let now = world.now();
-        let (due, rest): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.remedies).into_iter().partition(|(at, _)| all || *at <= now);
+        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.remedies)
+            .into_iter()
+            .partition(|(at, _)| all || *at <= now);
         self.remedies = rest;
         for (_, remedy) in due {
             match remedy {
@@ -78,7 +88,8 @@ impl Faults {
                 Remedy::Heal(at) => world.net().heal_node(world, cluster.processes[at].node),
                 Remedy::Disk(at) => {
                     let mut machine = world.machine(cluster.processes[at].node);
-                    (machine.disk_fault, machine.disk_ns) = (DiskFault::None, MS / 2);
+                    machine.disk_fault = DiskFault::None;
+                    machine.disk_ns = MS / 2;
                 }
                 Remedy::Replace(_) if all => {}
                 Remedy::Replace(at) => {
@@ -91,7 +102,9 @@ impl Faults {
             world.net().heal(world);
         }
         for at in 0..cluster.processes.len() {
-            if cluster.processes[at].window().ended.is_some() && world.is_up(cluster.processes[at].node) {
+            if cluster.processes[at].window().ended.is_some()
+                && world.is_up(cluster.processes[at].node)
+            {
                 self.supervise(world, cluster, at);
             }
         }
@@ -114,7 +127,11 @@ impl Faults {
         }
         if self.rng.once_in(2) {
             let after = self.rng.below(3) as u32;
-            world.machine(node).death = Some(Death { after, of_names: true, power: false });
+            world.machine(node).death = Some(Death {
+                after,
+                of_names: true,
+                power: false,
+            });
         } else {
             world.kill(node, true);
             self.fallen(world, cluster, at, true, "");
@@ -127,7 +144,8 @@ impl Faults {
             return self.undo_names(world, cluster);
         }
         let at = self.rng.below(cluster.processes.len() as u64) as usize;
-        let (node, name) = (cluster.processes[at].node, cluster.processes[at].name.clone());
+        let node = cluster.processes[at].node;
+        let name = cluster.processes[at].name.clone();
         match self.rng.below(24) {
             0..=3 => self.crash(world, cluster, at),
             19..=21 => self.doom(world, cluster, at),
@@ -193,10 +211,21 @@ impl Faults {
         }
         let of_names = self.rng.once_in(2);
         let after = self.rng.below(if of_names { 4 } else { 40 }) as u32;
-        let death = Death { after, of_names, power: self.rng.once_in(2) };
+        let death = Death {
+            after,
+            of_names,
+            power: self.rng.once_in(2),
+        };
         world.machine(process.node).death = Some(death);
-        let steps = if of_names { "syncs of directories" } else { "changes of its disk" };
-        self.note(world, format!("{}: dies after {after} more {steps}", process.name));
+        let steps = if of_names {
+            "syncs of directories"
+        } else {
+            "changes of its disk"
+        };
+        self.note(
+            world,
+            format!("{}: dies after {after} more {steps}", process.name),
+        );
     }
 
     /// Handles the death of a server caused by [`Faults::doom`]. If `all` is set, cancels the pending deaths.
@@ -208,15 +237,29 @@ impl Faults {
         }
         drop(machine);
         if let Some(death) = fallen {
-            self.fallen(world, cluster, at, death.power, " in the middle of a change");
+            self.fallen(
+                world,
+                cluster,
+                at,
+                death.power,
+                " in the middle of a change",
+            );
         }
     }
 
     /// Handles the death of a process. If `power` is set, its machine lost power too.
     fn fallen(&mut self, world: &World, cluster: &mut Cluster, at: usize, power: bool, when: &str) {
         *cluster.processes[at].window() = crate::cluster::Window::default();
-        let lost = if power { world.disks().crash(&cluster.disk(at), &mut self.rng) } else { String::new() };
-        let how = if power { format!("loses power{when}, {lost}") } else { format!("killed{when}") };
+        let lost = if power {
+            world.disks().crash(&cluster.disk(at), &mut self.rng)
+        } else {
+            String::new()
+        };
+        let how = if power {
+            format!("loses power{when}, {lost}")
+        } else {
+            format!("killed{when}")
+        };
         self.note(world, format!("{}: {how}", cluster.processes[at].name));
         self.later(world, 50 * MS, 6 * SECOND, Remedy::Start(at));
     }
@@ -239,25 +282,40 @@ impl Faults {
         let outward = self.rng.once_in(2);
         for other in &cluster.processes {
             if self.rng.below(3) > 0 {
-                let (from, to) = if outward { (node, other.node) } else { (other.node, node) };
+                let (from, to) = if outward {
+                    (node, other.node)
+                } else {
+                    (other.node, node)
+                };
                 world.net().cut(from, to);
             }
         }
         let name = &cluster.processes[at].name;
-        self.note(world, format!("{name}: cut off one way, {}", if outward { "outward" } else { "inward" }));
+        self.note(
+            world,
+            format!(
+                "{name}: cut off one way, {}",
+                if outward { "outward" } else { "inward" }
+            ),
+        );
         self.later(world, 200 * MS, 7 * SECOND, Remedy::Heal(at));
     }
 
     fn disk_trouble(&mut self, world: &World, cluster: &Cluster, at: usize) {
         let kind = self.rng.below(4);
-        let (role, name) = (cluster.processes[at].role, &cluster.processes[at].name);
+        let role = cluster.processes[at].role;
+        let name = &cluster.processes[at].name;
         let mut machine = world.machine(cluster.processes[at].node);
         match (kind, role) {
             (0, _) => machine.disk_fault = DiskFault::Full,
             (1, Role::Storage) => machine.disk_fault = DiskFault::Broken,
             _ => machine.disk_ns = self.rng.range(20 * MS, 300 * MS),
         }
-        let line = format!("{name}: disk {:?}, {} ms", machine.disk_fault, machine.disk_ns / MS);
+        let line = format!(
+            "{name}: disk {:?}, {} ms",
+            machine.disk_fault,
+            machine.disk_ns / MS
+        );
         drop(machine);
         self.note(world, line);
         self.later(world, SECOND, 5 * SECOND, Remedy::Disk(at));
@@ -267,7 +325,10 @@ impl Faults {
         let Some(at) = cluster.leading() else { return };
         let time = self.rng.range(300 * MS, 5 * SECOND);
         world.pause(cluster.processes[at].node, time);
-        self.note(world, format!("{}: leader stands still", cluster.processes[at].name));
+        self.note(
+            world,
+            format!("{}: leader stands still", cluster.processes[at].name),
+        );
     }
 
     /// Flips a bit in some chunks of the storage node whose data may be destroyed.
@@ -279,7 +340,9 @@ impl Faults {
             if !self.rng.once_in(4) {
                 continue;
             }
-            let Ok(file) = fs::OpenOptions::new().read(true).write(true).open(&path) else { continue };
+            let Ok(file) = fs::OpenOptions::new().read(true).write(true).open(&path) else {
+                continue;
+            };
             let length = file.metadata().map_or(0, |meta| meta.len());
             let mut byte = [0];
             let offset = self.rng.below(length.max(1));
@@ -288,15 +351,21 @@ impl Faults {
                 flipped += usize::from(file.write_all_at(&byte, offset).is_ok());
             }
         }
-        self.note(world, format!("{}: {flipped} chunks damaged", cluster.processes[at].name));
+        self.note(
+            world,
+            format!("{}: {flipped} chunks damaged", cluster.processes[at].name),
+        );
     }
 
     /// Replaces the disk of one of the nodes whose data may be destroyed. A storage node is usually first cut off from
     /// the others of its kind for a while. Its disk then often has the only copy of what clients have just written.
     fn wipe(&mut self, world: &World, cluster: &mut Cluster) {
         let which = self.rng.below(2) as usize;
-        let Some(at) = self.victims[which].take() else { return };
-        let (node, role) = (cluster.processes[at].node, cluster.processes[at].role);
+        let Some(at) = self.victims[which].take() else {
+            return;
+        };
+        let node = cluster.processes[at].node;
+        let role = cluster.processes[at].role;
         if role != Role::Storage || !world.is_up(node) || self.rng.once_in(4) {
             return self.replace_disk(world, cluster, at);
         }
@@ -305,7 +374,13 @@ impl Faults {
             world.net().cut(node, other);
             world.net().cut(other, node);
         }
-        self.note(world, format!("{}: cut off from the others of its kind", cluster.processes[at].name));
+        self.note(
+            world,
+            format!(
+                "{}: cut off from the others of its kind",
+                cluster.processes[at].name
+            ),
+        );
         self.later(world, SECOND, 6 * SECOND, Remedy::Replace(at));
     }
 
@@ -313,7 +388,13 @@ impl Faults {
         world.kill(cluster.processes[at].node, true);
         *cluster.processes[at].window() = crate::cluster::Window::default();
         world.disks().wipe(&cluster.disk(at));
-        self.note(world, format!("{}: disk replaced by an empty one", cluster.processes[at].name));
+        self.note(
+            world,
+            format!(
+                "{}: disk replaced by an empty one",
+                cluster.processes[at].name
+            ),
+        );
         self.later(world, SECOND, 4 * SECOND, Remedy::Start(at));
     }
 }

@@ -47,24 +47,40 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(seed) => one(seed, &args)?,
         None => many::run(&args)?,
     };
-    Ok(if well { ExitCode::SUCCESS } else { ExitCode::from(VIOLATED) })
+    Ok(if well {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(VIOLATED)
+    })
 }
 
 fn one(seed: u64, args: &Args) -> anyhow::Result<bool> {
     repeatable().context("cannot start again with memory at fixed addresses")?;
-    let limit = libc::rlimit { rlim_cur: PROCESSOR_MAX_S, rlim_max: PROCESSOR_MAX_S + 10 };
+    let limit = libc::rlimit {
+        rlim_cur: PROCESSOR_MAX_S,
+        rlim_max: PROCESSOR_MAX_S + 10,
+    };
     // SAFETY: the limit is valid during the call, which only reads it. Beyond the limit, the kernel ends this process
     // with SIGXCPU.
     if unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) } != 0 {
-        return Err(std::io::Error::last_os_error()).context("cannot limit the time of the processor");
+        return Err(std::io::Error::last_os_error())
+            .context("cannot limit the time of the processor");
     }
     // A process that waits forever uses no CPU time.
     // SAFETY: makes the kernel end this process with SIGALRM after that time, and accesses no memory.
     unsafe { libc::alarm(WALL_MAX_S) };
     if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("DFS_SIM_LOG") {
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_writer(std::io::stderr)
+            .with_ansi(false)
+            .init();
     }
-    let report = run(&Settings { seed, keep_trace: args.reproduce.is_some(), defect: args.defect });
+    let report = run(&Settings {
+        seed,
+        keep_trace: args.reproduce.is_some(),
+        defect: args.defect,
+    });
     if args.reproduce.is_some() {
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("--- faults");

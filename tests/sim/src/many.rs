@@ -30,8 +30,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<bool> {
         said: Mutex::new(Instant::now()),
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..args.jobs.max(1)).map(|_| scope.spawn(|| round.work())).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("workers do not panic"))
+        let workers: Vec<_> = (0..args.jobs.max(1))
+            .map(|_| scope.spawn(|| round.work()))
+            .collect();
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("workers do not panic"))
     })?;
     Ok(round.finish())
 }
@@ -68,8 +72,15 @@ impl Round<'_> {
     fn one(&self, seed: u64) -> anyhow::Result<Output> {
         let program = std::env::current_exe().context("cannot find this program")?;
         let mut command = Command::new(program);
-        command.args(["--only", &seed.to_string()]).stdout(Stdio::piped()).stderr(Stdio::piped());
-        if let Some(defect) = self.args.defect.and_then(|defect| defect.to_possible_value()) {
+        command
+            .args(["--only", &seed.to_string()])
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        if let Some(defect) = self
+            .args
+            .defect
+            .and_then(|defect| defect.to_possible_value())
+        {
             command.args(["--defect", defect.get_name()]);
         }
         let child = command.spawn().context("cannot start a seed")?;
@@ -96,7 +107,11 @@ impl Round<'_> {
             print!("{text}");
         }
         if !well && output.status.code() != Some(i32::from(VIOLATED)) {
-            println!("seed {seed} failed: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+            println!(
+                "seed {seed} failed: {}\n{}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
     }
 
@@ -105,8 +120,13 @@ impl Round<'_> {
         if said.elapsed() >= PROGRESS {
             *said = Instant::now();
             let tally = self.tally.lock();
-            let (seeds, bad, seconds) = (tally.seeds, tally.bad.len(), self.started.elapsed().as_secs());
-            println!("{seeds} of {} seeds, {bad} with violations, {seconds} s", self.args.count);
+            let seeds = tally.seeds;
+            let bad = tally.bad.len();
+            let seconds = self.started.elapsed().as_secs();
+            println!(
+                "{seeds} of {} seeds, {bad} with violations, {seconds} s",
+                self.args.count
+            );
         }
     }
 
@@ -132,8 +152,14 @@ impl Round<'_> {
 
 /// The number before `what` in a report, or 0 if there is none.
 fn number_before(text: &str, what: &str) -> u64 {
-    let before = text.split(what).next().filter(|before| before.len() < text.len());
-    before.and_then(|before| before.rsplit(' ').next()).and_then(|word| word.parse().ok()).unwrap_or(0)
+    let before = text
+        .split(what)
+        .next()
+        .filter(|before| before.len() < text.len());
+    before
+        .and_then(|before| before.rsplit(' ').next())
+        .and_then(|word| word.parse().ok())
+        .unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -120,7 +120,8 @@ impl Net {
     /// Ends the cuts and delays of one machine.
     pub(crate) fn heal_node(&mut self, world: &World, node: NodeIndex) {
         self.cut.retain(|(from, to)| *from != node && *to != node);
-        self.slow.retain(|(from, to), _| *from != node && *to != node);
+        self.slow
+            .retain(|(from, to), _| *from != node && *to != node);
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             if self.links[&link].iter().any(|end| end.node == node) {
                 self.resume(world, link);
@@ -131,18 +132,26 @@ impl Net {
     /// Sends the data again that was held back.
     fn resume(&mut self, world: &World, link: u64) {
         for end in 0..2 {
-            let (from, to) = (self.links[&link][1 - end].node, self.links[&link][end].node);
+            let from = self.links[&link][1 - end].node;
+            let to = self.links[&link][end].node;
             if self.is_cut(from, to) || self.links[&link][end].coming.is_empty() {
                 continue;
             }
             let delay = self.delay(from, to);
-            let last = self.links[&link][end].coming.back().map_or(0, |(at, ..)| *at);
+            let last = self.links[&link][end]
+                .coming
+                .back()
+                .map_or(0, |(at, ..)| *at);
             world.deliver_at((world.now() + delay).max(last), link, end);
         }
     }
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Ns {
-        let typical = self.slow.get(&(from, to)).copied().unwrap_or(self.typical_ns);
+        let typical = self
+            .slow
+            .get(&(from, to))
+            .copied()
+            .unwrap_or(self.typical_ns);
         self.rng.delay(typical)
     }
 
@@ -159,7 +168,9 @@ impl Net {
 
     fn break_link(&mut self, world: &World, link: u64, sides: [bool; 2]) -> Vec<Waker> {
         let mut woken = Vec::new();
-        let Some(ends) = self.links.get_mut(&link) else { return woken };
+        let Some(ends) = self.links.get_mut(&link) else {
+            return woken;
+        };
         for (end, _) in ends.iter_mut().zip(sides).filter(|(_, hit)| *hit) {
             end.broken = true;
             end.coming.clear();
@@ -180,7 +191,9 @@ impl Net {
         let mut woken = Vec::new();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
-            let Some(mine) = ends.iter().position(|end| end.node == node) else { continue };
+            let Some(mine) = ends.iter().position(|end| end.node == node) else {
+                continue;
+            };
             let held_back = power && self.is_cut(node, ends[1 - mine].node);
             let ends = self.links.get_mut(&link).expect("listed");
             if held_back {
@@ -191,7 +204,8 @@ impl Net {
             if ends[mine].gone {
                 continue;
             }
-            (ends[mine].gone, ends[mine].silent) = (true, power);
+            ends[mine].gone = true;
+            ends[mine].silent = power;
             ends[mine].reader = None;
             ends[mine].writer = None;
             // If the machine is still up, its kernel resets the connections of the killed process.
@@ -223,8 +237,11 @@ impl Net {
     }
 
     fn send(&mut self, world: &World, link: u64, from: usize, segment: Segment) {
-        let Some(ends) = self.links.get_mut(&link) else { return };
-        let (source, target) = (ends[from].node, ends[1 - from].node);
+        let Some(ends) = self.links.get_mut(&link) else {
+            return;
+        };
+        let source = ends[from].node;
+        let target = ends[1 - from].node;
         let to = &mut ends[1 - from];
         if to.gone || to.broken {
             return;
@@ -243,7 +260,9 @@ impl Net {
         let delay = self.delay(source, target);
         let at = (now + delay).max(earliest);
         let cut = self.is_cut(source, target);
-        self.links.get_mut(&link).expect("looked up")[1 - from].coming.push_back((at, now, segment));
+        self.links.get_mut(&link).expect("looked up")[1 - from]
+            .coming
+            .push_back((at, now, segment));
         if !cut {
             world.deliver_at(at, link, 1 - from);
         }
@@ -252,15 +271,25 @@ impl Net {
     /// Delivers the data that has arrived by now, and returns the tasks that wait for it.
     pub(crate) fn deliver(&mut self, world: &World, link: u64, end: usize) -> Vec<Waker> {
         let mut woken = Vec::new();
-        let Some(ends) = self.links.get(&link) else { return woken };
-        let (from, to) = (ends[1 - end].node, ends[end].node);
+        let Some(ends) = self.links.get(&link) else {
+            return woken;
+        };
+        let from = ends[1 - end].node;
+        let to = ends[end].node;
         if self.is_cut(from, to) || self.off.contains(&to) {
             return woken;
         }
         let ends = self.links.get_mut(&link).expect("looked up");
-        let (mut bytes, mut last) = (0, false);
-        while ends[end].coming.front().is_some_and(|(at, ..)| *at <= world.now()) {
-            let Some((.., segment)) = ends[end].coming.pop_front() else { break };
+        let mut bytes = 0;
+        let mut last = false;
+        while ends[end]
+            .coming
+            .front()
+            .is_some_and(|(at, ..)| *at <= world.now())
+        {
+            let Some((.., segment)) = ends[end].coming.pop_front() else {
+                break;
+            };
             match segment {
                 Segment::Bytes(part) => {
                     bytes += part.len();
@@ -274,7 +303,10 @@ impl Net {
             return woken;
         }
         if world.keeps_lines() {
-            world.note(&format!("{from} -> {to}: {bytes} bytes{}", if last { ", end" } else { "" }));
+            world.note(&format!(
+                "{from} -> {to}: {bytes} bytes{}",
+                if last { ", end" } else { "" }
+            ));
         } else {
             world.note(&format!("{from}{to}{bytes}"));
         }
@@ -292,14 +324,19 @@ impl Net {
     fn open(&mut self, from: NodeIndex, to: NodeIndex) -> (Socket, Socket) {
         let link = self.next;
         self.next += 1;
-        let end = |node| End { node, ..End::default() };
+        let end = |node| End {
+            node,
+            ..End::default()
+        };
         self.links.insert(link, [end(from), end(to)]);
         (Socket { link, end: 0 }, Socket { link, end: 1 })
     }
 
     fn leave(&mut self, world: &World, link: u64, end: usize) {
         self.send(world, link, end, Segment::End);
-        let Some(ends) = self.links.get_mut(&link) else { return };
+        let Some(ends) = self.links.get_mut(&link) else {
+            return;
+        };
         ends[end].gone = true;
         if ends[1 - end].gone {
             self.links.remove(&link);
@@ -319,10 +356,16 @@ fn reset() -> io::Error {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let read = World::with(|world| {
             let mut net = world.net();
-            let Some(ends) = net.links.get_mut(&self.link) else { return Poll::Ready(Err(reset())) };
+            let Some(ends) = net.links.get_mut(&self.link) else {
+                return Poll::Ready(Err(reset()));
+            };
             let end = &mut ends[self.end];
             if end.broken {
                 return Poll::Ready(Err(reset()));
@@ -350,10 +393,16 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = World::with(|world| {
             let mut net = world.net();
-            let Some(ends) = net.links.get_mut(&self.link) else { return Poll::Ready(Err(reset())) };
+            let Some(ends) = net.links.get_mut(&self.link) else {
+                return Poll::Ready(Err(reset()));
+            };
             if ends[self.end].broken || world.is_dying() {
                 return Poll::Ready(Err(reset()));
             }
@@ -364,7 +413,12 @@ impl AsyncWrite for Socket {
                 return Poll::Pending;
             }
             let take = buf.len().min(room);
-            net.send(world, self.link, self.end, Segment::Bytes(BytesMut::from(&buf[..take])));
+            net.send(
+                world,
+                self.link,
+                self.end,
+                Segment::Bytes(BytesMut::from(&buf[..take])),
+            );
             Poll::Ready(Ok(take))
         });
         written.unwrap_or_else(|| Poll::Ready(Err(reset())))
@@ -415,7 +469,8 @@ pub(crate) fn connect(address: &str) -> Connecting {
                 let mut net = world.net();
                 let from = world.current()?;
                 let to = *net.hosts.get(&address.ip())?;
-                let reachable = !net.is_cut(from, to) && !net.is_cut(to, from) && !net.off.contains(&to);
+                let reachable =
+                    !net.is_cut(from, to) && !net.is_cut(to, from) && !net.off.contains(&to);
                 Some((reachable, net.delay(from, to)))
             });
             let Some((reachable, delay)) = there.flatten() else {

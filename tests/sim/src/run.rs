@@ -129,9 +129,13 @@ pub fn run(settings: &Settings) -> Report {
         }));
     });
     let settings = settings.clone();
-    let thread = std::thread::Builder::new().name(format!("seed-{}", settings.seed)).stack_size(16 << 20);
+    let thread = std::thread::Builder::new()
+        .name(format!("seed-{}", settings.seed))
+        .stack_size(16 << 20);
     let seed = settings.seed;
-    let running = thread.spawn(move || go(&settings)).expect("a thread can be made");
+    let running = thread
+        .spawn(move || go(&settings))
+        .expect("a thread can be made");
     match running.join() {
         Ok(report) => report,
         Err(panic) => {
@@ -152,7 +156,9 @@ pub fn repeatable() -> std::io::Result<()> {
     if shim::fix_addresses() {
         return Ok(());
     }
-    Err(std::process::Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec())
+    Err(std::process::Command::new(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .exec())
 }
 
 /// Directory for the disks of the run in process `process`. All these paths have the same length, because they are part
@@ -165,7 +171,11 @@ pub fn directory(process: u32) -> PathBuf {
 /// All nodes except those whose disk was replaced. A node with a new disk is registered as a new node with the same
 /// name.
 fn present(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes().filter(|node| !state.nodes().any(|other| other.name == node.name && other.id > node.id))
+    state.nodes().filter(|node| {
+        !state
+            .nodes()
+            .any(|other| other.name == node.name && other.id > node.id)
+    })
 }
 
 struct Run {
@@ -177,7 +187,8 @@ struct Run {
 }
 
 fn go(settings: &Settings) -> Report {
-    let (seed, process) = (settings.seed, std::process::id());
+    let seed = settings.seed;
+    let process = std::process::id();
     let root = directory(process);
     let _ = fs::remove_dir_all(&root);
     fs::create_dir_all(root.join(".removed")).expect("a directory in memory");
@@ -201,7 +212,13 @@ impl Run {
         let mut faults = Faults::new(seed, &cluster);
         // This defect shows only after three specific faults in a row, which would be rare among all the others.
         faults.names_only = settings.defect == Some(Defect::NamesNotSynced);
-        let run = Self { cluster, faults, settings, violations: Vec::new(), healed_in: 0 };
+        let run = Self {
+            cluster,
+            faults,
+            settings,
+            violations: Vec::new(),
+            healed_in: 0,
+        };
         run.plant(world);
         run
     }
@@ -211,10 +228,13 @@ impl Run {
         for (at, process) in self.cluster.processes.iter().enumerate() {
             let mut machine = world.machine(process.node);
             match (self.settings.defect, process.role) {
-                (Some(Defect::ChunksNotSynced), Role::Storage) | (Some(Defect::LogNotSynced), Role::Meta) => {
+                (Some(Defect::ChunksNotSynced), Role::Storage)
+                | (Some(Defect::LogNotSynced), Role::Meta) => {
                     machine.lies_about_sync = true;
                 }
-                (Some(Defect::SlowClock), Role::Meta) if at % 2 == 0 => machine.drift_ppm = -900_000,
+                (Some(Defect::SlowClock), Role::Meta) if at % 2 == 0 => {
+                    machine.drift_ppm = -900_000
+                }
                 _ => {}
             }
         }
@@ -238,7 +258,12 @@ impl Run {
     }
 
     /// Waits until `done` returns true, checking regularly. Returns `false` after `max`.
-    fn wait_for(&mut self, world: &World, max: Ns, mut done: impl FnMut(&mut Self) -> bool) -> bool {
+    fn wait_for(
+        &mut self,
+        world: &World,
+        max: Ns,
+        mut done: impl FnMut(&mut Self) -> bool,
+    ) -> bool {
         let end = world.now() + max;
         while world.now() < end {
             if done(self) {
@@ -256,15 +281,21 @@ impl Run {
         }
         let storages = self.cluster.of(Role::Storage).len();
         let up = self.wait_for(world, START_MAX, |run| {
-            run.cluster.leader().is_some_and(|leader| leader.peek(|state| state.nodes().count()) == storages)
+            run.cluster
+                .leader()
+                .is_some_and(|leader| leader.peek(|state| state.nodes().count()) == storages)
         });
         if !up {
             self.violations.push("the cluster did not come up".into());
             return false;
         }
         let clients: Vec<_> = self.cluster.of(Role::Client);
-        let names: Vec<_> = clients.iter().map(|at| self.cluster.processes[*at].name.clone()).collect();
-        let (meta, shared) = (self.cluster.meta_addresses(), self.cluster.shared.clone());
+        let names: Vec<_> = clients
+            .iter()
+            .map(|at| self.cluster.processes[*at].name.clone())
+            .collect();
+        let meta = self.cluster.meta_addresses();
+        let shared = self.cluster.shared.clone();
         let prepared = self.on_client(world, START_MAX, async move {
             let dfs = workload::connect(&meta, "first").await?;
             workload::prepare(&dfs, &shared, &names).await?;
@@ -272,7 +303,8 @@ impl Run {
             Ok(())
         });
         if let Err(error) = prepared {
-            self.violations.push(format!("nothing could be prepared: {error}"));
+            self.violations
+                .push(format!("nothing could be prepared: {error}"));
             return false;
         }
         for at in clients {
@@ -293,7 +325,9 @@ impl Run {
         let outcome = Arc::new(Mutex::new(None));
         let set = outcome.clone();
         world.boot(node, async move {
-            let done = task.await.map_err(|error| format!("{error} {:?}", error.tried));
+            let done = task
+                .await
+                .map_err(|error| format!("{error} {:?}", error.tried));
             *set.lock() = Some(done);
         });
         let get = || outcome.lock().clone();
@@ -328,21 +362,29 @@ impl Run {
         });
         self.healed_in = world.now() - since;
         if !well {
-            self.violations.push(format!("not well {} s after the last fault: {missing}", HEAL_MAX / SECOND));
+            self.violations.push(format!(
+                "not well {} s after the last fault: {missing}",
+                HEAL_MAX / SECOND
+            ));
         }
         // End the clients before the final reads, so that no unrecorded change can interfere.
         for at in self.cluster.of(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
-        let (meta, shared) = (self.cluster.meta_addresses(), self.cluster.shared.clone());
-        let audited = self.on_client(world, AUDIT_MAX, async move { workload::audit(&meta, &shared).await });
+        let meta = self.cluster.meta_addresses();
+        let shared = self.cluster.shared.clone();
+        let audited = self.on_client(world, AUDIT_MAX, async move {
+            workload::audit(&meta, &shared).await
+        });
         if let Err(error) = audited {
-            self.violations.push(format!("the last read fails: {error}"));
+            self.violations
+                .push(format!("the last read fails: {error}"));
         }
         let agree = self.wait_for(world, 10 * SECOND, |run| run.replicas_differ().is_none());
         if !agree {
             let how = self.replicas_differ().unwrap_or_default();
-            self.violations.push(format!("the metadata nodes do not agree: {how}"));
+            self.violations
+                .push(format!("the metadata nodes do not agree: {how}"));
         }
         self.check_state();
         // A clock that was made wrong on purpose must be detected by its effects on clients, not by a late election.
@@ -353,7 +395,9 @@ impl Run {
 
     /// Checks that another leader is elected soon after the leader loses power, or stands still for ten seconds.
     fn check_election(&mut self, world: &World) {
-        let Some(at) = self.cluster.leading() else { return };
+        let Some(at) = self.cluster.leading() else {
+            return;
+        };
         if self.settings.seed % 4 < 2 {
             world.kill(self.cluster.processes[at].node, true);
         } else {
@@ -361,15 +405,22 @@ impl Run {
         }
         // A leader that stands still does not know that it was replaced.
         *self.cluster.processes[at].window() = crate::cluster::Window::default();
-        let max = if has_default_elections(self.settings.seed) { ELECTION_MAX } else { 2 * ELECTION_MAX };
+        let max = if has_default_elections(self.settings.seed) {
+            ELECTION_MAX
+        } else {
+            2 * ELECTION_MAX
+        };
         if !self.wait_for(world, max, |run| run.cluster.leading().is_some()) {
-            self.violations.push(format!("no other leader within {} s", max / SECOND));
+            self.violations
+                .push(format!("no other leader within {} s", max / SECOND));
         }
     }
 
     /// Describes what is still wrong; `None` if the cluster has recovered.
     fn troubles(&self) -> Option<String> {
-        let Some(leader) = self.cluster.leader() else { return Some("no leader".into()) };
+        let Some(leader) = self.cluster.leader() else {
+            return Some("no leader".into());
+        };
         let trouble = leader.peek(|state| {
             let figures = state.counters();
             if let Some(node) = present(state).find(|node| node.state() != NodeState::Alive) {
@@ -381,8 +432,12 @@ impl Run {
             if let Some((_, version)) = state.garbage().next() {
                 return Some(format!("version {version} is not released"));
             }
-            let doomed =
-                present(state).find_map(|node| state.doomed(node.id).next().map(|(chunk, _)| (node.id, chunk)));
+            let doomed = present(state).find_map(|node| {
+                state
+                    .doomed(node.id)
+                    .next()
+                    .map(|(chunk, _)| (node.id, chunk))
+            });
             doomed.map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
         });
         trouble.or_else(|| leader.peek(|state| self.disks_differ(state)))
@@ -393,15 +448,22 @@ impl Run {
         let _bypass = Bypass::new();
         for at in self.cluster.of(Role::Storage) {
             let name = &self.cluster.processes[at].name;
-            let Some(node) = present(state).find(|node| node.name == *name) else { continue };
+            let Some(node) = present(state).find(|node| node.name == *name) else {
+                continue;
+            };
             let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
             let mut held = BTreeSet::new();
             for path in chunk_files(self.cluster.disk(at)) {
-                let stem = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
+                let stem = path
+                    .file_stem()
+                    .and_then(|stem| stem.to_str())
+                    .unwrap_or_default();
                 held.extend(stem.parse::<ChunkId>().ok());
             }
             if let Some(chunk) = recorded.difference(&held).next() {
-                return Some(format!("{name} does not hold chunk {chunk}, which is recorded"));
+                return Some(format!(
+                    "{name} does not hold chunk {chunk}, which is recorded"
+                ));
             }
             if let Some(chunk) = held.difference(&recorded).next() {
                 return Some(format!("{name} holds chunk {chunk}, which is not recorded"));
@@ -414,16 +476,25 @@ impl Run {
         let mut first: Option<(String, u64, State)> = None;
         for at in self.cluster.of(Role::Meta) {
             let process = &self.cluster.processes[at];
-            let Some(raft) = process.window().raft.clone() else { return Some(format!("{} is down", process.name)) };
-            let (index, state) = (raft.status().applied_index, raft.peek(State::clone));
+            let Some(raft) = process.window().raft.clone() else {
+                return Some(format!("{} is down", process.name));
+            };
+            let index = raft.status().applied_index;
+            let state = raft.peek(State::clone);
             match &first {
                 None => first = Some((process.name.clone(), index, state)),
                 Some((name, known, expected)) => {
                     if *known != index {
-                        return Some(format!("{name} has applied {known}, {} {index}", process.name));
+                        return Some(format!(
+                            "{name} has applied {known}, {} {index}",
+                            process.name
+                        ));
                     }
                     if *expected != state {
-                        return Some(format!("{name} and {} hold different states at {index}", process.name));
+                        return Some(format!(
+                            "{name} and {} hold different states at {index}",
+                            process.name
+                        ));
                     }
                 }
             }
@@ -435,33 +506,55 @@ impl Run {
     fn check_state(&mut self) {
         for at in self.cluster.of(Role::Meta) {
             let name = self.cluster.processes[at].name.clone();
-            let Some(raft) = self.cluster.processes[at].window().raft.clone() else { continue };
+            let Some(raft) = self.cluster.processes[at].window().raft.clone() else {
+                continue;
+            };
             let state = raft.peek(State::clone);
             if let Err(faults) = check(&state) {
-                self.violations.push(format!("the state of {name} contradicts itself: {}", faults.join("; ")));
+                self.violations.push(format!(
+                    "the state of {name} contradicts itself: {}",
+                    faults.join("; ")
+                ));
             }
             let mut snapshot = Vec::new();
-            let restored = state.write_snapshot(&mut snapshot).map(|()| State::read_snapshot(&mut snapshot.as_slice()));
+            let restored = state
+                .write_snapshot(&mut snapshot)
+                .map(|()| State::read_snapshot(&mut snapshot.as_slice()));
             if !matches!(&restored, Ok(Ok(restored)) if *restored == state) {
                 let how = restored.map(|read| read.map(drop));
-                self.violations.push(format!("a snapshot of the state of {name} does not restore it: {how:?}"));
+                self.violations.push(format!(
+                    "a snapshot of the state of {name} does not restore it: {how:?}"
+                ));
             }
         }
     }
 
     fn judge(&mut self, world: &World) {
-        self.violations.extend(world.panics.borrow_mut().drain(..).map(|text| format!("panic: {text}")));
+        self.violations.extend(
+            world
+                .panics
+                .borrow_mut()
+                .drain(..)
+                .map(|text| format!("panic: {text}")),
+        );
         let mut shared = self.cluster.shared.lock();
         self.violations.append(&mut shared.violations);
         let mut objects: BTreeMap<Object, Vec<Operation>> = BTreeMap::new();
         for operation in &shared.operations {
-            objects.entry(operation.object).or_default().push(operation.clone());
+            objects
+                .entry(operation.object)
+                .or_default()
+                .push(operation.clone());
         }
         for (object, operations) in objects {
             match history::decide(operations) {
                 Verdict::Linearizable => {}
-                Verdict::Violated(why) => self.violations.push(format!("{object:?} is not linearizable: {why}")),
-                Verdict::TooLong => self.violations.push(format!("the history of {object:?} is too long to be judged")),
+                Verdict::Violated(why) => self
+                    .violations
+                    .push(format!("{object:?} is not linearizable: {why}")),
+                Verdict::TooLong => self.violations.push(format!(
+                    "the history of {object:?} is too long to be judged"
+                )),
             }
         }
     }
@@ -469,9 +562,14 @@ impl Run {
     fn report(self, world: World) -> Report {
         let seconds = |ns: Ns| ns as f64 / SECOND as f64;
         let shared = self.cluster.shared.lock();
-        let unknown = shared.operations.iter().filter(|o| o.answer == history::Answer::Unknown).count();
+        let unknown = shared
+            .operations
+            .iter()
+            .filter(|o| o.answer == history::Answer::Unknown)
+            .count();
         let operations = (shared.operations.len(), unknown);
-        let (reads, failures) = (shared.reads, shared.failures.clone());
+        let reads = shared.reads;
+        let failures = shared.failures.clone();
         drop(shared);
         let total = seconds(world.now());
         let turns = world.turns.get();

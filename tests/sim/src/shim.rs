@@ -5,7 +5,10 @@
 //! random numbers come from the [`World`]. Changes to files below its directory are recorded, so that a crash can undo
 //! what was never synced. A runtime that waits for events returns control to the scheduler.
 
-#![expect(unsafe_code, reason = "these are C functions by nature; each is a few lines around one system call")]
+#![expect(
+    unsafe_code,
+    reason = "these are C functions by nature; each is a few lines around one system call"
+)]
 
 use std::{
     ffi::CStr,
@@ -44,7 +47,10 @@ pub(crate) fn installed() -> usize {
         nanosleep as *const (),
         syscall as *const (),
     ];
-    functions.iter().filter(|function| !function.is_null()).count()
+    functions
+        .iter()
+        .filter(|function| !function.is_null())
+        .count()
 }
 
 /// Makes the kernel use fixed memory addresses from the next start of the program on. Returns `true` if no restart is
@@ -120,23 +126,50 @@ extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> s
 
 #[unsafe(no_mangle)]
 extern "C" fn getentropy(buffer: *mut c_void, length: size_t) -> c_int {
-    if getrandom(buffer, length, 0) == length as ssize_t { 0 } else { -1 }
+    if getrandom(buffer, length, 0) == length as ssize_t {
+        0
+    } else {
+        -1
+    }
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, max: c_int, timeout: c_int) -> c_int {
+extern "C" fn epoll_wait(
+    epoll: c_int,
+    events: *mut libc::epoll_event,
+    max: c_int,
+    timeout: c_int,
+) -> c_int {
     if World::with(|world| world.runtime_waits(timeout)).unwrap_or(false) {
         return 0;
     }
     let no_mask: *const c_void = std::ptr::null();
     // SAFETY: the system call has the signature of this function, plus a signal mask, which is omitted.
-    unsafe { libc::syscall(libc::SYS_epoll_pwait, epoll, events, max, timeout, no_mask, 8usize) as c_int }
+    unsafe {
+        libc::syscall(
+            libc::SYS_epoll_pwait,
+            epoll,
+            events,
+            max,
+            timeout,
+            no_mask,
+            8usize,
+        ) as c_int
+    }
 }
 
 fn open_at(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
     let open = || {
         // SAFETY: the system call takes these arguments.
-        unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path, flags | libc::O_LARGEFILE, mode) as c_int }
+        unsafe {
+            libc::syscall(
+                libc::SYS_openat,
+                libc::AT_FDCWD,
+                path,
+                flags | libc::O_LARGEFILE,
+                mode,
+            ) as c_int
+        }
     };
     let opened = World::on_files(|world| {
         let path = path_of(path);
@@ -146,7 +179,11 @@ fn open_at(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let is_new = flags & libc::O_CREAT != 0 && !path.exists();
         let cut = flags & libc::O_TRUNC != 0 && writes;
-        let dead = if is_new || cut { !world.changes_disk(false) } else { writes && world.is_dying() };
+        let dead = if is_new || cut {
+            !world.changes_disk(false)
+        } else {
+            writes && world.is_dying()
+        };
         if dead {
             return fail(libc::EIO);
         }
@@ -190,7 +227,9 @@ enum Verdict {
 
 fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> Verdict {
     let verdict = World::on_files(|world| {
-        let Some(path) = world.disks().path_of(fd) else { return Verdict::Go };
+        let Some(path) = world.disks().path_of(fd) else {
+            return Verdict::Go;
+        };
         if !world.changes_disk(false) {
             return Verdict::Fail(libc::EIO);
         }
@@ -228,7 +267,9 @@ extern "C" fn writev(fd: RawFd, parts: *const iovec, count: c_int) -> ssize_t {
 extern "C" fn pwrite64(fd: RawFd, buffer: *const c_void, length: size_t, offset: off_t) -> ssize_t {
     match before_write(fd, u64::try_from(offset).ok(), length as u64) {
         // SAFETY: the system call has the signature of this function.
-        Verdict::Go => unsafe { libc::syscall(libc::SYS_pwrite64, fd, buffer, length, offset) as ssize_t },
+        Verdict::Go => unsafe {
+            libc::syscall(libc::SYS_pwrite64, fd, buffer, length, offset) as ssize_t
+        },
         Verdict::Fail(errno) => fail(errno) as ssize_t,
     }
 }
@@ -236,11 +277,15 @@ extern "C" fn pwrite64(fd: RawFd, buffer: *const c_void, length: size_t, offset:
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(fd: RawFd, length: off_t) -> c_int {
     let refused = World::on_files(|world| {
-        let Some(path) = world.disks().path_of(fd) else { return false };
+        let Some(path) = world.disks().path_of(fd) else {
+            return false;
+        };
         if !world.changes_disk(false) {
             return true;
         }
-        world.disks().before_truncate(&path, u64::try_from(length).unwrap_or(0));
+        world
+            .disks()
+            .before_truncate(&path, u64::try_from(length).unwrap_or(0));
         false
     });
     if refused == Some(true) {
@@ -301,7 +346,8 @@ extern "C" fn syncfs(fd: RawFd) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let renamed = World::on_files(|world| {
-        let (from, to) = (path_of(from), path_of(to));
+        let from = path_of(from);
+        let to = path_of(to);
         if !world.disks().covers(&from) {
             return None;
         }
@@ -317,7 +363,14 @@ extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
         Some(result) => result,
         // SAFETY: the system call takes these arguments.
         None => unsafe {
-            libc::syscall(libc::SYS_renameat2, libc::AT_FDCWD, from, libc::AT_FDCWD, to, 0 as c_uint) as c_int
+            libc::syscall(
+                libc::SYS_renameat2,
+                libc::AT_FDCWD,
+                from,
+                libc::AT_FDCWD,
+                to,
+                0 as c_uint,
+            ) as c_int
         },
     }
 }
@@ -364,7 +417,9 @@ extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn rmdir(path: *const c_char) -> c_int {
-    if World::on_files(|world| world.disks().covers(&path_of(path)) && !world.changes_disk(false)) == Some(true) {
+    if World::on_files(|world| world.disks().covers(&path_of(path)) && !world.changes_disk(false))
+        == Some(true)
+    {
         return fail(libc::EIO);
     }
     // SAFETY: the system call takes these arguments.
@@ -373,7 +428,15 @@ extern "C" fn rmdir(path: *const c_char) -> c_int {
 
 /// The generic function of the C library for system calls. Some libraries use it to get random numbers.
 #[unsafe(no_mangle)]
-extern "C" fn syscall(number: c_long, a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long) -> c_long {
+extern "C" fn syscall(
+    number: c_long,
+    a: c_long,
+    b: c_long,
+    c: c_long,
+    d: c_long,
+    e: c_long,
+    f: c_long,
+) -> c_long {
     if number == libc::SYS_getrandom && World::with(|_| ()).is_some() {
         return getrandom(a as *mut c_void, b as size_t, c as c_uint) as c_long;
     }

@@ -81,9 +81,10 @@ fn digest(bytes: &[u8]) -> u64 {
     if bytes.is_empty() {
         return 0;
     }
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325 ^ bytes.len() as u64, |hash: u64, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    }) | 1
+    bytes.iter().fold(
+        0xcbf2_9ce4_8422_2325 ^ bytes.len() as u64,
+        |hash: u64, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3),
+    ) | 1
 }
 
 /// Answer for an error code. It is definite if the operation cannot take effect any more, otherwise unknown.
@@ -102,7 +103,10 @@ pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Dfs, Error> {
         deadline: Duration::from_secs(8),
         rpc_timeout: Duration::from_secs(2),
         connect_timeout: Duration::from_secs(1),
-        retry: Policy { initial: Duration::from_millis(100), max: Duration::from_secs(1) },
+        retry: Policy {
+            initial: Duration::from_millis(100),
+            max: Duration::from_secs(1),
+        },
         memory_bytes: 16 << 20,
         ..Options::new(meta.to_vec())
     };
@@ -112,16 +116,32 @@ pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Dfs, Error> {
 /// Creates the files and directories that the clients use. No faults occur yet.
 pub(crate) async fn prepare(dfs: &Dfs, shared: &Shared, clients: &[String]) -> Result<(), Error> {
     for index in 0..DIRECTORIES {
-        let made = dfs.mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0).await?;
+        let made = dfs
+            .mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0)
+            .await?;
         shared.lock().directories.push(made.ino.0);
     }
     for client in clients {
-        let made = dfs.mkdir(InodeId::ROOT, format!("new-{client}").as_bytes(), 0o755, 0, 0).await?;
+        let made = dfs
+            .mkdir(
+                InodeId::ROOT,
+                format!("new-{client}").as_bytes(),
+                0o755,
+                0,
+                0,
+            )
+            .await?;
         shared.lock().workshops.insert(client.clone(), made.ino.0);
     }
     for index in 0..REGISTERS {
         let name = format!("register{index}");
-        let node = NewNode { kind: FileKind::File, mode: 0o644, uid: 0, gid: 0, rdev: 0 };
+        let node = NewNode {
+            kind: FileKind::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+        };
         let made = dfs.mknod(InodeId::ROOT, name.as_bytes(), node).await?;
         shared.lock().registers.push(made.ino.0);
     }
@@ -201,7 +221,14 @@ impl Client {
     }
 
     fn record(&self, object: Object, call: Call, called: Ns, answer: Answer) {
-        let operation = Operation { object, call, called, returned: now(), answer, client: self.name.clone() };
+        let operation = Operation {
+            object,
+            call,
+            called,
+            returned: now(),
+            answer,
+            client: self.name.clone(),
+        };
         note(&operation.to_string());
         self.shared.lock().operations.push(operation);
     }
@@ -225,20 +252,32 @@ impl Client {
     /// Records the result of a change.
     fn end(&self, begun: usize, answer: Answer) {
         let operation = &mut self.shared.lock().operations[begun];
-        (operation.returned, operation.answer) = (now(), answer);
+        operation.returned = now();
+        operation.answer = answer;
         note(&operation.to_string());
     }
 
     fn failed(&self, what: &str, error: &Error) {
-        *self.shared.lock().failures.entry(format!("{what}: {:?}", error.code)).or_default() += 1;
+        *self
+            .shared
+            .lock()
+            .failures
+            .entry(format!("{what}: {:?}", error.code))
+            .or_default() += 1;
         if World::with(World::keeps_lines) == Some(true) {
-            note(&format!("{} {what} failed: {} {:?}", self.name, error.message, error.tried));
+            note(&format!(
+                "{} {what} failed: {} {:?}",
+                self.name, error.message, error.tried
+            ));
         }
     }
 
     fn directory(&mut self) -> (Object, InodeId) {
         let index = self.rng.below(u64::from(DIRECTORIES));
-        (Object::Directory(index as u32), InodeId(self.shared.lock().directories[index as usize]))
+        (
+            Object::Directory(index as u32),
+            InodeId(self.shared.lock().directories[index as usize]),
+        )
     }
 
     fn name(&mut self) -> u8 {
@@ -295,7 +334,10 @@ impl Client {
         };
         self.failed("read", &answer);
         if answer.code == ErrorCode::NotFound {
-            self.shared.violation(format!("{} finds register {index} missing: {answer}", self.name));
+            self.shared.violation(format!(
+                "{} finds register {index} missing: {answer}",
+                self.name
+            ));
         }
     }
 
@@ -322,9 +364,20 @@ impl Client {
     async fn new_file(&mut self) -> Result<(Vec<u8>, Attr), Error> {
         let name = format!("{}-{:x}", self.name, self.rng.next());
         let bytes = self.value();
-        let file = NewFile { mode: 0o644, uid: 0, gid: 0, exclusive: true };
-        let created = self.dfs.create(InodeId(self.workshop), name.as_bytes(), file).await?;
-        self.shared.lock().fixed.insert(created.attr.ino.0, digest(&bytes));
+        let file = NewFile {
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            exclusive: true,
+        };
+        let created = self
+            .dfs
+            .create(InodeId(self.workshop), name.as_bytes(), file)
+            .await?;
+        self.shared
+            .lock()
+            .fixed
+            .insert(created.attr.ino.0, digest(&bytes));
         let writer = self.dfs.open_new_writer(&created).await?;
         // Writes in pieces, as programs do.
         let middle = self.rng.below(bytes.len() as u64) as usize;
@@ -335,19 +388,36 @@ impl Client {
     }
 
     async fn put(&mut self) {
-        let ((object, dir), name) = (self.directory(), self.name());
+        let (object, dir) = self.directory();
+        let name = self.name();
         let (new, attr) = match self.new_file().await {
             Ok(new) => new,
             Err(error) => return self.failed("new file", &error),
         };
-        let begun = self.begin(object, Call::Put { name, ino: attr.ino.0 });
-        let renamed = self.dfs.rename(InodeId(self.workshop), &new, dir, &[b'a' + name], RenameFlags::default()).await;
+        let begun = self.begin(
+            object,
+            Call::Put {
+                name,
+                ino: attr.ino.0,
+            },
+        );
+        let renamed = self
+            .dfs
+            .rename(
+                InodeId(self.workshop),
+                &new,
+                dir,
+                &[b'a' + name],
+                RenameFlags::default(),
+            )
+            .await;
         let answer = match renamed {
             Ok(()) => Answer::Done,
             Err(error) => {
                 self.failed("put", &error);
                 if error.code == ErrorCode::NotFound {
-                    self.shared.violation(format!("{}: a new file is missing: {error}", self.name));
+                    self.shared
+                        .violation(format!("{}: a new file is missing: {error}", self.name));
                 }
                 Answer::Unknown
             }
@@ -356,7 +426,8 @@ impl Client {
     }
 
     async fn unlink(&mut self) {
-        let ((object, dir), name) = (self.directory(), self.name());
+        let (object, dir) = self.directory();
+        let name = self.name();
         let begun = self.begin(object, Call::Unlink { name });
         let answer = match self.dfs.unlink(dir, &[b'a' + name]).await {
             Ok(_) => Answer::Done,
@@ -369,12 +440,29 @@ impl Client {
     }
 
     async fn rename(&mut self) {
-        let ((object, dir), from) = (self.directory(), self.name());
+        let (object, dir) = self.directory();
+        let from = self.name();
         let to = (from + 1 + self.rng.below(u64::from(NAMES) - 1) as u8) % NAMES;
-        let (no_replace, exchange) = [(false, false), (true, false), (false, true)][self.rng.below(3) as usize];
-        let begun = self.begin(object, Call::Rename { from, to, no_replace, exchange });
-        let flags = RenameFlags { no_replace, exchange };
-        let answer = match self.dfs.rename(dir, &[b'a' + from], dir, &[b'a' + to], flags).await {
+        let (no_replace, exchange) =
+            [(false, false), (true, false), (false, true)][self.rng.below(3) as usize];
+        let begun = self.begin(
+            object,
+            Call::Rename {
+                from,
+                to,
+                no_replace,
+                exchange,
+            },
+        );
+        let flags = RenameFlags {
+            no_replace,
+            exchange,
+        };
+        let answer = match self
+            .dfs
+            .rename(dir, &[b'a' + from], dir, &[b'a' + to], flags)
+            .await
+        {
             Ok(()) => Answer::Done,
             Err(error) => {
                 self.failed("rename", &error);
@@ -385,8 +473,15 @@ impl Client {
     }
 
     async fn make(&mut self) {
-        let ((object, dir), name) = (self.directory(), self.name());
-        let node = NewNode { kind: FileKind::File, mode: 0o600, uid: 0, gid: 0, rdev: 0 };
+        let (object, dir) = self.directory();
+        let name = self.name();
+        let node = NewNode {
+            kind: FileKind::File,
+            mode: 0o600,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+        };
         let begun = self.begin(object, Call::Make { name });
         let answer = match self.dfs.mknod(dir, &[b'a' + name], node).await {
             Ok(attr) => {
@@ -406,7 +501,11 @@ impl Client {
         let called = now();
         match self.dfs.readdir(dir, b"", 100, false).await {
             Ok(page) => {
-                let names = page.entries.iter().map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0)).collect();
+                let names = page
+                    .entries
+                    .iter()
+                    .map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0))
+                    .collect();
                 self.record(object, Call::List, called, Answer::Names(names));
             }
             Err(error) => self.failed("list", &error),
@@ -414,7 +513,8 @@ impl Client {
     }
 
     async fn look_up(&mut self) {
-        let ((object, dir), name) = (self.directory(), self.name());
+        let (object, dir) = self.directory();
+        let name = self.name();
         let called = now();
         let attr = match self.dfs.lookup(dir, &[b'a' + name]).await {
             Ok(attr) => attr,
@@ -426,7 +526,12 @@ impl Client {
                 return;
             }
         };
-        self.record(object, Call::Lookup { name }, called, Answer::Found(attr.ino.0));
+        self.record(
+            object,
+            Call::Lookup { name },
+            called,
+            Answer::Found(attr.ino.0),
+        );
         match self.content(attr.ino).await {
             Ok((value, _)) => self.check_fixed(attr.ino, value),
             // The file was replaced or removed in the meantime.
@@ -439,7 +544,9 @@ impl Client {
         let wanted = shared.fixed.get(&ino.0).copied();
         if wanted.is_some_and(|wanted| wanted != value) {
             let name = &self.name;
-            shared.violations.push(format!("{name} read {value:x} in inode {ino}, which holds {wanted:x?}"));
+            shared.violations.push(format!(
+                "{name} read {value:x} in inode {ino}, which holds {wanted:x?}"
+            ));
         }
     }
 }
@@ -447,20 +554,39 @@ impl Client {
 /// Reads everything once more after the recovery. Any failure counts.
 pub(crate) async fn audit(meta: &[String], shared: &Arc<Shared>) -> Result<(), Error> {
     let dfs = connect(meta, "auditor").await?;
-    let client =
-        Client { dfs: dfs.clone(), name: "auditor".into(), workshop: 0, shared: shared.clone(), rng: Rng::new(0, 0) };
+    let client = Client {
+        dfs: dfs.clone(),
+        name: "auditor".into(),
+        workshop: 0,
+        shared: shared.clone(),
+        rng: Rng::new(0, 0),
+    };
     for index in 0..REGISTERS {
         let ino = InodeId(shared.lock().registers[index as usize]);
         let called = now();
         let (value, _) = client.content(ino).await?;
-        client.record(Object::Register(index), Call::Read, called, Answer::Value(value));
+        client.record(
+            Object::Register(index),
+            Call::Read,
+            called,
+            Answer::Value(value),
+        );
     }
     for index in 0..DIRECTORIES {
         let dir = InodeId(shared.lock().directories[index as usize]);
         let called = now();
         let page = dfs.readdir(dir, b"", 100, false).await?;
-        let names = page.entries.iter().map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0)).collect();
-        client.record(Object::Directory(index), Call::List, called, Answer::Names(names));
+        let names = page
+            .entries
+            .iter()
+            .map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0))
+            .collect();
+        client.record(
+            Object::Directory(index),
+            Call::List,
+            called,
+            Answer::Names(names),
+        );
         for entry in page.entries {
             let (value, _) = client.content(entry.ino).await?;
             client.check_fixed(entry.ino, value);

@@ -170,7 +170,10 @@ impl World {
             delays: RefCell::new(Rng::new(seed, 3)),
             idle: Cell::new(None),
             waker: RefCell::new(None),
-            trace: RefCell::new(Trace { hash: 0xcbf2_9ce4_8422_2325, lines: keep_trace.then(Vec::new) }),
+            trace: RefCell::new(Trace {
+                hash: 0xcbf2_9ce4_8422_2325,
+                lines: keep_trace.then(Vec::new),
+            }),
             turns: Cell::new(0),
             panics: RefCell::default(),
         }
@@ -220,14 +223,22 @@ impl World {
     }
 
     pub(crate) fn monotonic_ns(&self) -> Ns {
-        let drift = self.current.get().map_or(0, |node| self.machines.borrow()[node].drift_ppm);
+        let drift = self
+            .current
+            .get()
+            .map_or(0, |node| self.machines.borrow()[node].drift_ppm);
         let now = i128::from(self.now.get());
         UPTIME + u64::try_from(now + now * i128::from(drift) / 1_000_000).unwrap_or(0)
     }
 
     pub(crate) fn wall_ns(&self) -> Ns {
-        let offset = self.current.get().map_or(0, |node| self.machines.borrow()[node].wall_offset_ns);
-        EPOCH.saturating_add(self.now.get()).saturating_add_signed(offset)
+        let offset = self
+            .current
+            .get()
+            .map_or(0, |node| self.machines.borrow()[node].wall_offset_ns);
+        EPOCH
+            .saturating_add(self.now.get())
+            .saturating_add_signed(offset)
     }
 
     pub(crate) fn entropy(&self, bytes: &mut [u8]) {
@@ -238,7 +249,10 @@ impl World {
     }
 
     pub(crate) fn disk_delay(&self) -> Duration {
-        let typical = self.current.get().map_or(MS, |node| self.machines.borrow()[node].disk_ns);
+        let typical = self
+            .current
+            .get()
+            .map_or(MS, |node| self.machines.borrow()[node].disk_ns);
         Duration::from_nanos(self.delays.borrow_mut().delay(typical))
     }
 
@@ -267,9 +281,17 @@ impl World {
         if self.dying.get() {
             return false;
         }
-        let Some(node) = self.current.get() else { return true };
+        let Some(node) = self.current.get() else {
+            return true;
+        };
         let mut machine = self.machine(node);
-        let Some(death) = machine.death.as_mut().filter(|death| syncs_names || !death.of_names) else { return true };
+        let Some(death) = machine
+            .death
+            .as_mut()
+            .filter(|death| syncs_names || !death.of_names)
+        else {
+            return true;
+        };
         if death.after > 0 {
             death.after -= 1;
             return true;
@@ -289,7 +311,9 @@ impl World {
 
     /// The error that the disk of `path` currently returns, if any.
     pub(crate) fn disk_fault(&self, path: &Path, needs_space: bool) -> Option<i32> {
-        let fault = self.machine_of(path).map_or(DiskFault::None, |machine| machine.disk_fault);
+        let fault = self
+            .machine_of(path)
+            .map_or(DiskFault::None, |machine| machine.disk_fault);
         match fault {
             DiskFault::Full if needs_space => Some(libc::ENOSPC),
             // Only some operations hit a bad sector.
@@ -299,14 +323,18 @@ impl World {
     }
 
     pub(crate) fn ignores_sync(&self, path: &Path) -> bool {
-        self.machine_of(path).is_some_and(|machine| machine.lies_about_sync)
+        self.machine_of(path)
+            .is_some_and(|machine| machine.lies_about_sync)
     }
 
     fn machine_of(&self, path: &Path) -> Option<RefMut<'_, Machine>> {
         let disk = self.disks.borrow().disk_of(path)?;
         let name = disk.file_name()?.to_str()?.to_owned();
         let machines = self.machines.borrow_mut();
-        RefMut::filter_map(machines, |machines| machines.iter_mut().find(|machine| machine.name == name)).ok()
+        RefMut::filter_map(machines, |machines| {
+            machines.iter_mut().find(|machine| machine.name == name)
+        })
+        .ok()
     }
 
     // The scheduler.
@@ -343,7 +371,10 @@ impl World {
     pub(crate) fn boot(&self, node: NodeIndex, main: impl Future<Output = ()> + Send + 'static) {
         assert!(!self.is_up(node), "one process a machine");
         self.current.set(Some(node));
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime can be made");
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime can be made");
         drop(runtime.spawn(main));
         self.current.set(None);
         let mut machine = self.machine(node);
@@ -357,7 +388,9 @@ impl World {
     pub(crate) fn kill(&self, node: NodeIndex, power: bool) {
         let runtime = {
             let mut machine = self.machine(node);
-            (machine.wake_at, machine.paused_until, machine.runnable) = (None, None, false);
+            machine.wake_at = None;
+            machine.paused_until = None;
+            machine.runnable = false;
             machine.death = None;
             machine.generation += 1;
             machine.runtime.take()
@@ -384,7 +417,9 @@ impl World {
     fn at(&self, time: Ns, event: Event) {
         let sequence = self.sequence.get();
         self.sequence.set(sequence + 1);
-        self.events.borrow_mut().push(Reverse((time.max(self.now()), sequence, event)));
+        self.events
+            .borrow_mut()
+            .push(Reverse((time.max(self.now()), sequence, event)));
     }
 
     pub(crate) fn deliver_at(&self, time: Ns, link: u64, end: usize) {
@@ -404,7 +439,9 @@ impl World {
     pub(crate) fn run(&self) -> bool {
         loop {
             self.run_runnable();
-            let Some(Reverse((time, _, event))) = self.events.borrow_mut().pop() else { return false };
+            let Some(Reverse((time, _, event))) = self.events.borrow_mut().pop() else {
+                return false;
+            };
             self.now.set(time);
             match event {
                 Event::Script => {
@@ -450,7 +487,10 @@ impl World {
                 return;
             }
             spins += 1;
-            assert!(spins < SPIN_MAX, "something runs for ever without time passing");
+            assert!(
+                spins < SPIN_MAX,
+                "something runs for ever without time passing"
+            );
         }
     }
 
@@ -459,7 +499,11 @@ impl World {
         let (runtime, generation, drift) = {
             let mut machine = self.machine(node);
             machine.runnable = false;
-            (machine.runtime.take(), machine.generation, machine.drift_ppm)
+            (
+                machine.runtime.take(),
+                machine.generation,
+                machine.drift_ppm,
+            )
         };
         let runtime = runtime.expect("only called for what is up");
         self.turns.set(self.turns.get() + 1);
@@ -482,7 +526,10 @@ impl World {
         let wait = i128::from(timeout_ms) * i128::from(MS);
         let wait = wait * 1_000_000 / (1_000_000 + i128::from(drift));
         let at = self.now() + u64::try_from(wait).unwrap_or(0).max(1);
-        if machine.wake_at.is_none_or(|known| at < known || known <= self.now()) {
+        if machine
+            .wake_at
+            .is_none_or(|known| at < known || known <= self.now())
+        {
             machine.wake_at = Some(at);
             drop(machine);
             self.at(at, Event::Wake { node, generation });

@@ -3,7 +3,10 @@
 use std::process::{Command, Output};
 
 fn sim(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_sim")).args(args).output().expect("the program starts")
+    Command::new(env!("CARGO_BIN_EXE_sim"))
+        .args(args)
+        .output()
+        .expect("the program starts")
 }
 
 fn text(output: &Output) -> String {
@@ -13,16 +16,26 @@ fn text(output: &Output) -> String {
 #[test]
 fn a_seed_repeats_exactly() {
     for seed in ["1", "2", "3"] {
-        let (first, second) = (text(&sim(&["--reproduce", seed])), text(&sim(&["--reproduce", seed])));
+        let first = text(&sim(&["--reproduce", seed]));
+        let second = text(&sim(&["--reproduce", seed]));
         for (at, (a, b)) in first.lines().zip(second.lines()).enumerate() {
             assert_eq!(a, b, "seed {seed}, line {at}");
         }
-        assert!(first.lines().count() > 1000, "seed {seed}: too little happened:\n{first}");
+        assert!(
+            first.lines().count() > 1000,
+            "seed {seed}: too little happened:\n{first}"
+        );
         assert!(first == second, "seed {seed}: one trace is longer");
         // The same happens if no trace is kept as text.
-        let report = |text: &str| text.lines().rfind(|line| line.starts_with("seed")).map(str::to_owned);
+        let report = |text: &str| {
+            text.lines()
+                .rfind(|line| line.starts_with("seed"))
+                .map(str::to_owned)
+        };
         let quiet = text(&sim(&["--only", seed]));
-        let shown = |line: Option<String>| line.and_then(|line| line.split(", trace").next().map(str::to_owned));
+        let shown = |line: Option<String>| {
+            line.and_then(|line| line.split(", trace").next().map(str::to_owned))
+        };
         assert_eq!(shown(report(&first)), shown(report(&quiet)));
     }
 }
@@ -42,7 +55,9 @@ fn promises_hold_under_faults() {
 ///   snapshot and syncing the directory, or while reading a snapshot that it had received.
 #[test]
 fn seeds_that_once_failed() {
-    for seed in ["50001", "50007", "50020", "50034", "50074", "50096", "920121", "930039"] {
+    for seed in [
+        "50001", "50007", "50020", "50034", "50074", "50096", "920121", "930039",
+    ] {
         let output = sim(&["--only", seed]);
         assert!(output.status.success(), "{}", text(&output));
     }
@@ -52,14 +67,22 @@ fn seeds_that_once_failed() {
 /// rarest defect shows in two of a hundred seeds.
 fn is_found(defect: &str, first: u32) {
     // A failure of the simulation itself, or a panic, says nothing about its checks.
-    let is_broken_promise = |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
+    let is_broken_promise =
+        |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
     let batch = |from: u32| {
         let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
         let is_found = text(&output).lines().any(is_broken_promise);
-        assert_eq!(output.status.code(), Some(if is_found { 3 } else { 0 }), "{output:?}");
+        assert_eq!(
+            output.status.code(),
+            Some(if is_found { 3 } else { 0 }),
+            "{output:?}"
+        );
         is_found
     };
-    assert!((first..first + 400).step_by(4).any(batch), "{defect} went unnoticed in 400 seeds");
+    assert!(
+        (first..first + 400).step_by(4).any(batch),
+        "{defect} went unnoticed in 400 seeds"
+    );
 }
 
 #[test]

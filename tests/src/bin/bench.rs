@@ -49,7 +49,9 @@ fn main() -> Result<()> {
         Some("run") => run(&settings(&args[1..])?),
         Some("table") => table(&args[1..]),
         _ => {
-            bail!("usage: dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke] | table FILE...")
+            bail!(
+                "usage: dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke] | table FILE..."
+            )
         }
     }
 }
@@ -67,10 +69,14 @@ fn settings(args: &[String]) -> Result<Settings> {
     let mut args = args.iter();
     while let Some(flag) = args.next() {
         if flag == "--smoke" {
-            (settings.size_mib, settings.small_files, settings.entries) = (64, 100, 500);
+            settings.size_mib = 64;
+            settings.small_files = 100;
+            settings.entries = 500;
             continue;
         }
-        let value = args.next().with_context(|| format!("{flag} needs a value"))?;
+        let value = args
+            .next()
+            .with_context(|| format!("{flag} needs a value"))?;
         match flag.as_str() {
             "--name" => settings.name = value.clone(),
             "--dir" => settings.dir = PathBuf::from(value),
@@ -79,7 +85,10 @@ fn settings(args: &[String]) -> Result<Settings> {
             _ => bail!("unknown option {flag}"),
         }
     }
-    ensure!(!settings.name.is_empty() && settings.dir.is_dir(), "--name and an existing --dir are needed");
+    ensure!(
+        !settings.name.is_empty() && settings.dir.is_dir(),
+        "--name and an existing --dir are needed"
+    );
     Ok(settings)
 }
 
@@ -92,9 +101,13 @@ fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
             let (head, rest) = stat.rsplit_once(") ")?;
             let name = head.split_once('(')?.1;
             let fields: Vec<&str> = rest.split(' ').collect();
-            let spent = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
+            let spent =
+                fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
             let process = (entry.file_name(), fields.get(19)?.parse().ok()?);
-            names.iter().any(|wanted| wanted == name).then_some((process, spent))
+            names
+                .iter()
+                .any(|wanted| wanted == name)
+                .then_some((process, spent))
         })
         .collect()
 }
@@ -102,10 +115,14 @@ fn cpu(names: &[String]) -> HashMap<(OsString, u64), u64> {
 /// CPU seconds spent since `before` by the processes that exist now. A mount that was replaced may be ending at the
 /// same time.
 fn cpu_since(names: &[String], before: &HashMap<(OsString, u64), u64>) -> f64 {
-    let spent = |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
+    let spent =
+        |(process, now): (_, u64)| now - before.get(&process).copied().unwrap_or(0).min(now);
     let ticks: u64 = cpu(names).into_iter().map(spent).sum();
     // USER_HZ is 100 on every Linux that dfs supports.
-    #[expect(clippy::cast_precision_loss, reason = "ticks since boot are far below 2^52")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "ticks since boot are far below 2^52"
+    )]
     let seconds = ticks as f64 / 100.0;
     seconds
 }
@@ -119,13 +136,25 @@ impl Settings {
         is_data: bool,
         work: impl FnOnce() -> Result<()>,
     ) -> Result<Figure> {
-        let (before, begun) = (cpu(&self.procs), Instant::now());
+        let before = cpu(&self.procs);
+        let begun = Instant::now();
         work().with_context(|| test.to_owned())?;
         let wall = begun.elapsed();
         #[expect(clippy::cast_precision_loss, reason = "amounts are far below 2^52")]
-        let amount = if is_data { amount as f64 / 1e6 } else { amount as f64 };
+        let amount = if is_data {
+            amount as f64 / 1e6
+        } else {
+            amount as f64
+        };
         let gigabytes = is_data.then_some(amount / 1e3);
-        Ok(Figure { test, unit, amount, wall, cpu: cpu_since(&self.procs, &before), gigabytes })
+        Ok(Figure {
+            test,
+            unit,
+            amount,
+            wall,
+            cpu: cpu_since(&self.procs, &before),
+            gigabytes,
+        })
     }
 
     fn cold(&self) -> Result<()> {
@@ -180,8 +209,12 @@ fn large(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
         Ok(files::close(file)?)
     })?;
     settings.cold()?;
-    let cold = settings.measure("sequential read, cold", "MB/s", size, true, || read_all(&path, size))?;
-    let warm = settings.measure("sequential read, warm", "MB/s", size, true, || read_all(&path, size))?;
+    let cold = settings.measure("sequential read, cold", "MB/s", size, true, || {
+        read_all(&path, size)
+    })?;
+    let warm = settings.measure("sequential read, warm", "MB/s", size, true, || {
+        read_all(&path, size)
+    })?;
     fs::remove_file(&path)?;
     Ok(vec![write, cold, warm])
 }
@@ -201,13 +234,22 @@ fn read_all(path: &Path, size: usize) -> Result<()> {
 }
 
 /// Distributes the paths over `threads` threads and runs `work` for each.
-fn each(threads: usize, paths: &[PathBuf], work: impl Fn(&Path) -> Result<()> + Sync) -> Result<()> {
+fn each(
+    threads: usize,
+    paths: &[PathBuf],
+    work: impl Fn(&Path) -> Result<()> + Sync,
+) -> Result<()> {
     let failed = Mutex::new(None);
     thread::scope(|scope| {
         for first in 0..threads {
-            let (work, failed) = (&work, &failed);
+            let work = &work;
+            let failed = &failed;
             scope.spawn(move || {
-                let outcome = paths.iter().skip(first).step_by(threads).try_for_each(|path| work(path));
+                let outcome = paths
+                    .iter()
+                    .skip(first)
+                    .step_by(threads)
+                    .try_for_each(|path| work(path));
                 if let Err(error) = outcome {
                     *failed.lock() = Some(error);
                 }
@@ -221,12 +263,22 @@ fn small(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
     let bytes = files::noise(1, 4096);
     let mut figures = Vec::new();
     for (threads, create, read) in [
-        (1, "create 4 KiB files, 1 writer", "read 4 KiB files cold, 1 reader"),
-        (8, "create 4 KiB files, 8 writers", "read 4 KiB files cold, 8 readers"),
+        (
+            1,
+            "create 4 KiB files, 1 writer",
+            "read 4 KiB files cold, 1 reader",
+        ),
+        (
+            8,
+            "create 4 KiB files, 8 writers",
+            "read 4 KiB files cold, 8 readers",
+        ),
     ] {
         let sub = dir.join(format!("small-{threads}"));
         fs::create_dir(&sub)?;
-        let paths: Vec<_> = (0..settings.small_files).map(|i| sub.join(format!("file-{i:06}"))).collect();
+        let paths: Vec<_> = (0..settings.small_files)
+            .map(|i| sub.join(format!("file-{i:06}")))
+            .collect();
         figures.push(settings.measure(create, "files/s", paths.len(), false, || {
             each(threads, &paths, |path| Ok(files::write(path, &bytes)?))
         })?);
@@ -244,13 +296,31 @@ fn small(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
 fn list(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
     let sub = dir.join("list");
     fs::create_dir(&sub)?;
-    let paths: Vec<_> = (0..settings.entries).map(|i| sub.join(format!("entry-{i:08}"))).collect();
-    let create = settings.measure("create empty files, 1 writer", "files/s", paths.len(), false, || {
-        each(1, &paths, |path| Ok(files::close(File::create_new(path)?)?))
-    })?;
+    let paths: Vec<_> = (0..settings.entries)
+        .map(|i| sub.join(format!("entry-{i:08}")))
+        .collect();
+    let create = settings.measure(
+        "create empty files, 1 writer",
+        "files/s",
+        paths.len(),
+        false,
+        || each(1, &paths, |path| Ok(files::close(File::create_new(path)?)?)),
+    )?;
     settings.cold()?;
-    let cold = settings.measure("list and stat, cold", "entries/s", paths.len(), false, || scan(&sub, paths.len()))?;
-    let warm = settings.measure("list and stat, warm", "entries/s", paths.len(), false, || scan(&sub, paths.len()))?;
+    let cold = settings.measure(
+        "list and stat, cold",
+        "entries/s",
+        paths.len(),
+        false,
+        || scan(&sub, paths.len()),
+    )?;
+    let warm = settings.measure(
+        "list and stat, warm",
+        "entries/s",
+        paths.len(),
+        false,
+        || scan(&sub, paths.len()),
+    )?;
     let delete = settings.measure("delete, 1 process", "files/s", paths.len(), false, || {
         each(1, &paths, |path| Ok(fs::remove_file(path)?))
     })?;
@@ -275,7 +345,10 @@ fn table(paths: &[String]) -> Result<()> {
     for path in paths {
         let mut results = HashMap::new();
         let mut name = String::new();
-        for line in fs::read_to_string(path).with_context(|| path.clone())?.lines() {
+        for line in fs::read_to_string(path)
+            .with_context(|| path.clone())?
+            .lines()
+        {
             let value: Value = serde_json::from_str(line)?;
             name = value["system"].as_str().unwrap_or_default().to_owned();
             let test = value["test"].as_str().unwrap_or_default().to_owned();
@@ -287,16 +360,37 @@ fn table(paths: &[String]) -> Result<()> {
         systems.push((name, results));
     }
     let (own, others) = systems.split_first().context("no results")?;
-    let names: Vec<_> = others.iter().map(|(name, _)| format!(" {name} | ratio |")).collect();
+    let names: Vec<_> = others
+        .iter()
+        .map(|(name, _)| format!(" {name} | ratio |"))
+        .collect();
     println!("| | unit | {} |{}", own.0, names.concat());
     println!("|---|---|---:|{}", "---:|---:|".repeat(others.len()));
     for test in &tests {
-        let Some(mine) = own.1.get(test) else { continue };
-        row(test, mine["unit"].as_str().unwrap_or_default(), "median", own, others);
+        let Some(mine) = own.1.get(test) else {
+            continue;
+        };
+        row(
+            test,
+            mine["unit"].as_str().unwrap_or_default(),
+            "median",
+            own,
+            others,
+        );
     }
     for test in &tests {
-        if own.1.get(test).is_some_and(|mine| mine["daemon_cpu_s_per_gb"].is_number()) {
-            row(&format!("CPU of daemons, {test}"), "s/GB", "daemon_cpu_s_per_gb", own, others);
+        if own
+            .1
+            .get(test)
+            .is_some_and(|mine| mine["daemon_cpu_s_per_gb"].is_number())
+        {
+            row(
+                &format!("CPU of daemons, {test}"),
+                "s/GB",
+                "daemon_cpu_s_per_gb",
+                own,
+                others,
+            );
         }
     }
     Ok(())
@@ -305,7 +399,9 @@ fn table(paths: &[String]) -> Result<()> {
 type Results = (String, HashMap<String, Value>);
 
 fn row(label: &str, unit: &str, field: &str, own: &Results, others: &[Results]) {
-    let test = label.rsplit_once("daemons, ").map_or(label, |(_, test)| test);
+    let test = label
+        .rsplit_once("daemons, ")
+        .map_or(label, |(_, test)| test);
     let value = |results: &Results| results.1.get(test).and_then(|value| value[field].as_f64());
     let number = |figure: Option<f64>| match figure {
         Some(figure) if figure >= 100.0 => format!("{figure:.0}"),
@@ -317,7 +413,10 @@ fn row(label: &str, unit: &str, field: &str, own: &Results, others: &[Results]) 
         .iter()
         .map(|other| {
             let theirs = value(other);
-            let ratio = mine.zip(theirs).filter(|(_, theirs)| *theirs > 0.0).map(|(mine, theirs)| mine / theirs);
+            let ratio = mine
+                .zip(theirs)
+                .filter(|(_, theirs)| *theirs > 0.0)
+                .map(|(mine, theirs)| mine / theirs);
             format!(" {} | {} |", number(theirs), number(ratio))
         })
         .collect();

@@ -47,9 +47,21 @@ const VIOLATED: u8 = 3;
 fn main() -> Result<ExitCode> {
     match Args::parse().command {
         Command::Worker(task) => worker::work(task).map(|()| ExitCode::SUCCESS),
-        Command::Run { minutes, seed, round, rounds, quiet } => {
+        Command::Run {
+            minutes,
+            seed,
+            round,
+            rounds,
+            quiet,
+        } => {
             let seed = seed.unwrap_or_else(new_seed);
-            let settings = Settings { seed, rounds, round: Duration::from_secs(round), script: None, verbose: !quiet };
+            let settings = Settings {
+                seed,
+                rounds,
+                round: Duration::from_secs(round),
+                script: None,
+                verbose: !quiet,
+            };
             run(minutes, settings)
         }
     }
@@ -61,8 +73,10 @@ fn new_seed() -> u64 {
 }
 
 fn run(minutes: f64, mut settings: Settings) -> Result<ExitCode> {
-    let (begun, mut total) = (Instant::now(), Report::default());
-    let (first, max) = (settings.seed, Duration::from_secs_f64(minutes.max(0.0) * 60.0));
+    let begun = Instant::now();
+    let mut total = Report::default();
+    let first = settings.seed;
+    let max = Duration::from_secs_f64(minutes.max(0.0) * 60.0);
     println!("seed {first}");
     while begun.elapsed() < max && total.findings.is_empty() {
         let report = chaos::run(&settings)?;
@@ -70,10 +84,16 @@ fn run(minutes: f64, mut settings: Settings) -> Result<ExitCode> {
         total.add(report);
     }
     let taken = begun.elapsed().as_secs_f64() / 60.0;
-    println!("\n{taken:.1} minutes, seeds {first} to {}\n{total}", first + total.rounds.max(1) - 1);
+    println!(
+        "\n{taken:.1} minutes, seeds {first} to {}\n{total}",
+        first + total.rounds.max(1) - 1
+    );
     if total.findings.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    println!("the same schedule again: scripts/chaos.sh 1 --seed {} --rounds 1", first + total.rounds.max(1) - 1);
+    println!(
+        "the same schedule again: scripts/chaos.sh 1 --seed {} --rounds 1",
+        first + total.rounds.max(1) - 1
+    );
     Ok(ExitCode::from(VIOLATED))
 }

@@ -21,7 +21,9 @@ pub(super) fn work(mut worker: Worker) -> Result<()> {
         let place = match worker.timed("open", || MountDir::open(&mount))? {
             Ok(place) => place,
             Err(error) => {
-                worker.journal.violation(format!("{}: {error}", mount.display()))?;
+                worker
+                    .journal
+                    .violation(format!("{}: {error}", mount.display()))?;
                 continue;
             }
         };
@@ -38,7 +40,9 @@ fn registers(worker: &mut Worker, mount: &MountDir) -> Result<()> {
     }
     for entry in fs::read_dir(&root)? {
         let entry = entry?;
-        let Some(object) = register::object_of(&entry.file_name().to_string_lossy()) else { continue };
+        let Some(object) = register::object_of(&entry.file_name().to_string_lossy()) else {
+            continue;
+        };
         match object {
             Object::Register(_) => read(worker, object, Call::Read, entry.path())?,
             Object::Directory(_) => {
@@ -63,7 +67,10 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         Ok(bytes) => match register::value_of(&bytes) {
             Some(value) => Some(value),
             None => {
-                let text = format!("{object:?} {call:?}: {} bytes that nobody wrote, when all is well", bytes.len());
+                let text = format!(
+                    "{object:?} {call:?}: {} bytes that nobody wrote, when all is well",
+                    bytes.len()
+                );
                 return Ok(worker.journal.violation(text)?);
             }
         },
@@ -78,7 +85,11 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         (_, Some(value)) => Answer::Found(value),
         (_, None) => Answer::Missing,
     };
-    worker.journal.add(&Line::Called { object, call, at: called })?;
+    worker.journal.add(&Line::Called {
+        object,
+        call,
+        at: called,
+    })?;
     Ok(worker.journal.add(&Line::Returned { answer, at: now() })?)
 }
 
@@ -90,11 +101,19 @@ pub(super) fn tree_states(state: &std::path::Path) -> Result<BTreeMap<u64, (Path
     let mut known = BTreeMap::new();
     for entry in fs::read_dir(state)? {
         let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != "journal") {
+        if path
+            .extension()
+            .is_none_or(|extension| extension != "journal")
+        {
             continue;
         }
         for line in journal::read(&path)? {
-            if let Line::Tree { number, manifest, state } = line {
+            if let Line::Tree {
+                number,
+                manifest,
+                state,
+            } = line
+            {
                 known.insert(number, (manifest, state));
             }
         }
@@ -118,16 +137,21 @@ fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
                 tree::audit(worker, mount, &name, &manifest)?.map(|what| format!("{name}: {what}"))
             }
             TreeState::Either(from, to) => {
-                let [one, other] = [&from, &to].map(|name| tree::audit(worker, mount, name, &manifest));
+                let [one, other] =
+                    [&from, &to].map(|name| tree::audit(worker, mount, name, &manifest));
                 match (one?, other?) {
                     (None, None) => Some(format!("{from} and {to} are both there")),
-                    (Some(one), Some(other)) => Some(format!("neither {from} ({one}) nor {to} ({other})")),
+                    (Some(one), Some(other)) => {
+                        Some(format!("neither {from} ({one}) nor {to} ({other})"))
+                    }
                     _ => None,
                 }
             }
         };
         if let Some(what) = wrong {
-            worker.journal.violation(format!("tree {number:x}: {what}, when all is well"))?;
+            worker
+                .journal
+                .violation(format!("tree {number:x}: {what}, when all is well"))?;
         }
     }
     Ok(())

@@ -18,13 +18,16 @@ const LOG_BITS: usize = 8;
 
 /// The files below a directory with the given extension, sorted. An empty extension matches all files.
 fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let (mut dirs, mut files) = (vec![dir.to_owned()], Vec::new());
+    let mut dirs = vec![dir.to_owned()];
+    let mut files = Vec::new();
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.is_dir() {
                 dirs.push(path);
-            } else if extension.is_empty() || path.extension().is_some_and(|found| found == extension) {
+            } else if extension.is_empty()
+                || path.extension().is_some_and(|found| found == extension)
+            {
                 files.push(path);
             }
         }
@@ -56,10 +59,14 @@ fn flip(file: &File, offset: u64, bit: u64) -> io::Result<()> {
 fn each(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>) -> Result<usize> {
     let mut count = 0;
     for path in files {
-        let done = File::options().read(true).write(true).open(path).and_then(|file| {
-            let length = file.metadata()?.len();
-            damage(&file, length.max(1))
-        });
+        let done = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .and_then(|file| {
+                let length = file.metadata()?.len();
+                damage(&file, length.max(1))
+            });
         match done {
             Ok(()) => count += 1,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -73,14 +80,18 @@ fn each(files: &[PathBuf], mut damage: impl FnMut(&File, u64) -> io::Result<()>)
 pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 1);
     let files = chunks(data, &mut rng);
-    each(&files, |file, length| flip(file, rng.below(length), rng.below(8)))
+    each(&files, |file, length| {
+        flip(file, rng.below(length), rng.below(8))
+    })
 }
 
 /// Truncates several chunk files. Returns their number.
 pub(super) fn cut_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 2);
     let files = chunks(data, &mut rng);
-    each(&files[..files.len().min(6)], |file, length| file.set_len(rng.below(length)))
+    each(&files[..files.len().min(6)], |file, length| {
+        file.set_len(rng.below(length))
+    })
 }
 
 /// Flips bits in the log of a stopped metadata node. Returns `false` if there is no log.
@@ -104,8 +115,15 @@ pub(super) fn flip_log(data: &Path, salt: u64) -> Result<bool> {
 pub(super) fn cut_log(data: &Path, salt: u64) -> Result<bool> {
     let mut rng = Rng::new(salt, 4);
     let length = |path: &PathBuf| fs::metadata(path).map_or(0, |meta| meta.len());
-    let Some(largest) = files_below(&data.join("raft"), "").into_iter().max_by_key(length) else { return Ok(false) };
-    let done = each(&[largest], |file, length| file.set_len(length - 1 - rng.below(length / 2 + 1).min(length - 1)))?;
+    let Some(largest) = files_below(&data.join("raft"), "")
+        .into_iter()
+        .max_by_key(length)
+    else {
+        return Ok(false);
+    };
+    let done = each(&[largest], |file, length| {
+        file.set_len(length - 1 - rng.below(length / 2 + 1).min(length - 1))
+    })?;
     Ok(done > 0)
 }
 
@@ -113,8 +131,12 @@ pub(super) fn cut_log(data: &Path, salt: u64) -> Result<bool> {
 pub(super) fn empty(data: &Path) -> Result<()> {
     for entry in fs::read_dir(data)? {
         let path = entry?.path();
-        if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }
-            .with_context(|| path.display().to_string())?;
+        if path.is_dir() {
+            fs::remove_dir_all(&path)
+        } else {
+            fs::remove_file(&path)
+        }
+        .with_context(|| path.display().to_string())?;
     }
     Ok(())
 }
@@ -131,22 +153,35 @@ mod tests {
                 fs::create_dir_all(dir.path().join(sub))?;
             }
             for i in 0..5 {
-                fs::write(dir.path().join(format!("chunks/aa/00/{i}.chunk")), vec![0; 1000])?;
+                fs::write(
+                    dir.path().join(format!("chunks/aa/00/{i}.chunk")),
+                    vec![0; 1000],
+                )?;
             }
             fs::write(dir.path().join("raft/log-0001/db"), vec![0; 5000])?;
             Ok(dir)
         };
         let read = |dir: &tempfile::TempDir| -> Vec<Vec<u8>> {
-            files_below(dir.path(), "").iter().map(|path| fs::read(path).expect("a file")).collect()
+            files_below(dir.path(), "")
+                .iter()
+                .map(|path| fs::read(path).expect("a file"))
+                .collect()
         };
-        let (one, other, fresh) = (make()?, make()?, make()?);
+        let one = make()?;
+        let other = make()?;
+        let fresh = make()?;
         for dir in [&one, &other] {
             assert_eq!(flip_chunks(dir.path(), 3)?, 5);
             assert_eq!(cut_chunks(dir.path(), 4)?, 5);
             assert!(flip_log(dir.path(), 5)? && cut_log(dir.path(), 6)?);
         }
         assert_eq!(read(&one), read(&other));
-        assert!(read(&one).iter().zip(&read(&fresh)).all(|(damaged, whole)| damaged != whole));
+        assert!(
+            read(&one)
+                .iter()
+                .zip(&read(&fresh))
+                .all(|(damaged, whole)| damaged != whole)
+        );
         empty(one.path())?;
         assert_eq!(read(&one), Vec::<Vec<u8>>::new());
         Ok(())

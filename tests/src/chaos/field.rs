@@ -72,7 +72,10 @@ pub(super) struct Field {
 impl Field {
     pub(super) fn new(cluster: Cluster, mounts: Vec<Mount>, verbose: bool) -> Result<Self> {
         let names = |kind: &str, count: usize| (1..=count).map(|i| format!("{kind}-{i}")).collect();
-        let small_disks = SMALL_DISKS.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let small_disks = SMALL_DISKS
+            .iter()
+            .map(|(name, _)| (*name).to_owned())
+            .collect();
         let shape = Shape {
             metas: names("meta", 3),
             storages: names("storage", 4),
@@ -106,7 +109,10 @@ impl Field {
     }
 
     pub(super) fn finding(&mut self, text: String) {
-        println!("{:>8.2} FINDING: {text}", self.begun.elapsed().as_secs_f64());
+        println!(
+            "{:>8.2} FINDING: {text}",
+            self.begun.elapsed().as_secs_f64()
+        );
         self.report.findings.push(text);
     }
 
@@ -116,17 +122,33 @@ impl Field {
     }
 
     /// Runs one round: work under faults, then recovery and evaluation.
-    pub(super) fn round(&mut self, seed: u64, length: Duration, script: Option<&[Strike]>) -> Result<()> {
+    pub(super) fn round(
+        &mut self,
+        seed: u64,
+        length: Duration,
+        script: Option<&[Strike]>,
+    ) -> Result<()> {
         println!("round of seed {seed}");
         self.workers.start(seed)?;
         let mut begun = Instant::now();
-        for strike in script.map_or_else(|| schedule::plan(seed, &self.shape, length), <[Strike]>::to_vec) {
+        for strike in script.map_or_else(
+            || schedule::plan(seed, &self.shape, length),
+            <[Strike]>::to_vec,
+        ) {
             while begun.elapsed() < strike.at {
                 self.tick()?;
             }
             let due = Instant::now();
-            while !self.strike(&strike).with_context(|| strike.fault.to_string())? && script.is_some() {
-                ensure!(due.elapsed() < wait::PATIENCE, "never possible: {}", strike.fault);
+            while !self
+                .strike(&strike)
+                .with_context(|| strike.fault.to_string())?
+                && script.is_some()
+            {
+                ensure!(
+                    due.elapsed() < wait::PATIENCE,
+                    "never possible: {}",
+                    strike.fault
+                );
                 self.tick()?;
             }
             // What follows waits too, so that no fault of a script is cut short.
@@ -150,7 +172,9 @@ impl Field {
     pub(super) fn tick(&mut self) -> Result<()> {
         thread::sleep(TICK);
         let now = Instant::now();
-        let (due, rest) = std::mem::take(&mut self.remedies).into_iter().partition(|(at, _)| *at <= now);
+        let (due, rest) = std::mem::take(&mut self.remedies)
+            .into_iter()
+            .partition(|(at, _)| *at <= now);
         self.remedies = rest;
         let due: Vec<(Instant, Remedy)> = due;
         for (_, remedy) in due {
@@ -195,15 +219,23 @@ impl Field {
             },
             Fault::Cut { host, way, others } => self.cut(host, *way, others, strike)?,
             Fault::Fill(name) => self.fill(name, strike.lasts)?,
-            Fault::FlipChunks(name) => damage::flip_chunks(&self.cluster.data_dir(name), strike.salt)? > 0,
-            Fault::CutChunks(name) => damage::cut_chunks(&self.cluster.data_dir(name), strike.salt)? > 0,
+            Fault::FlipChunks(name) => {
+                damage::flip_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+            }
+            Fault::CutChunks(name) => {
+                damage::cut_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+            }
             Fault::WipeStorage(name) | Fault::WipeMeta(name) => self.wipe(name, strike.lasts)?,
             Fault::FlipLog(name) => self.damage_log(name, strike, damage::flip_log)?,
             Fault::CutLog(name) => self.damage_log(name, strike, damage::cut_log)?,
         };
         let lasts = strike.lasts.as_secs_f64();
         if done {
-            *self.report.faults.entry(strike.fault.kind().to_owned()).or_default() += 1;
+            *self
+                .report
+                .faults
+                .entry(strike.fault.kind().to_owned())
+                .or_default() += 1;
             self.say(&format!("{} ({lasts:.1} s)", strike.fault));
         } else {
             self.say(&format!("not possible now: {}", strike.fault));
@@ -276,19 +308,23 @@ impl Field {
 
     fn cut(&mut self, host: &str, way: Way, others: &[String], strike: &Strike) -> Result<bool> {
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
-        self.cuts.insert(strike.salt, network::ways(host, &others, way));
+        self.cuts
+            .insert(strike.salt, network::ways(host, &others, way));
         self.set_cuts()?;
         self.later(strike.lasts, Remedy::Heal(strike.salt));
         Ok(!others.is_empty())
     }
 
     fn set_cuts(&self) -> Result<()> {
-        self.cluster.network()?.cut(&self.cuts.values().flatten().cloned().collect::<Vec<_>>())
+        self.cluster
+            .network()?
+            .cut(&self.cuts.values().flatten().cloned().collect::<Vec<_>>())
     }
 
     fn fill(&mut self, name: &str, lasts: Duration) -> Result<bool> {
         self.cluster.disk(name)?.fill()?;
-        self.excused.insert(name.to_owned(), Instant::now() + lasts + EXCUSED);
+        self.excused
+            .insert(name.to_owned(), Instant::now() + lasts + EXCUSED);
         self.later(lasts, Remedy::Free(name.to_owned()));
         Ok(true)
     }
@@ -318,16 +354,24 @@ impl Field {
 
     /// Name of the metadata leader, if one answers within a second.
     fn leader(&self) -> Option<String> {
-        let output = self.cluster.dfsctl(&["--deadline", "1s", "status", "--json"]).ok()?;
+        let output = self
+            .cluster
+            .dfsctl(&["--deadline", "1s", "status", "--json"])
+            .ok()?;
         let status: serde_json::Value = serde_json::from_str(&output.stdout).ok()?;
-        status["meta"]["leader"].as_str().filter(|name| !name.is_empty()).map(str::to_owned)
+        status["meta"]["leader"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
     }
 
     fn remedy(&mut self, remedy: Remedy) -> Result<()> {
         self.say(&format!("{remedy:?}"));
         match remedy {
             Remedy::Start(name) => self.launch(&name),
-            Remedy::Continue(name) if self.stopped.remove(&name) => self.signal_all(&name, libc::SIGCONT),
+            Remedy::Continue(name) if self.stopped.remove(&name) => {
+                self.signal_all(&name, libc::SIGCONT)
+            }
             Remedy::Continue(_) => Ok(()),
             Remedy::Heal(cut) => {
                 self.cuts.remove(&cut);
@@ -352,17 +396,28 @@ impl Field {
 
     /// Starts processes again that exited on their own, as an init system would.
     fn supervise(&mut self) -> Result<()> {
-        let all = [&self.shape.metas[..], &self.shape.storages[..], &self.shape.mounts[..]].concat();
+        let all = [
+            &self.shape.metas[..],
+            &self.shape.storages[..],
+            &self.shape.mounts[..],
+        ]
+        .concat();
         for name in all {
             self.note_mounted(&name);
-            let Some(status) = self.process(&name).ended() else { continue };
+            let Some(status) = self.process(&name).ended() else {
+                continue;
+            };
             self.process(&name).exit_within(Duration::ZERO)?;
             let tail = logs::tail(self.process(&name).log(), 6);
             if self.damaged.remove(&name) {
                 self.remark("a metadata node refused its damaged log and got an empty disk");
                 self.say(&tail);
                 damage::empty(&self.cluster.data_dir(&name))?;
-            } else if self.excused.get(&name).is_some_and(|until| Instant::now() < *until) {
+            } else if self
+                .excused
+                .get(&name)
+                .is_some_and(|until| Instant::now() < *until)
+            {
                 self.remark("a node ended since its disk was full");
             } else if self.shape.mounts.contains(&name) && !self.mounted.contains(&name) {
                 self.remark("a mount could not start during faults");
@@ -376,7 +431,12 @@ impl Field {
     }
 
     fn note_mounted(&mut self, name: &str) {
-        let path = self.shape.mounts.iter().position(|known| known == name).map(|at| self.mounts[at].path());
+        let path = self
+            .shape
+            .mounts
+            .iter()
+            .position(|known| known == name)
+            .map(|at| self.mounts[at].path());
         if path.is_some_and(mount::is_mounted) {
             self.mounted.insert(name.to_owned());
         }
@@ -384,8 +444,17 @@ impl Field {
 
     /// Whether all processes are running and all mounts are mounted.
     pub(super) fn all_up(&mut self) -> bool {
-        let all = [&self.shape.metas[..], &self.shape.storages[..], &self.shape.mounts[..]].concat();
-        let paths: Vec<PathBuf> = self.mounts.iter().map(|mount| mount.path().to_owned()).collect();
+        let all = [
+            &self.shape.metas[..],
+            &self.shape.storages[..],
+            &self.shape.mounts[..],
+        ]
+        .concat();
+        let paths: Vec<PathBuf> = self
+            .mounts
+            .iter()
+            .map(|mount| mount.path().to_owned())
+            .collect();
         all.iter().all(|name| self.is_up(name)) && paths.iter().all(|path| mount::is_mounted(path))
     }
 
@@ -414,7 +483,9 @@ impl Field {
         }
         for mut mount in std::mem::take(&mut self.mounts) {
             if let Err(error) = mount.stop() {
-                self.report.findings.push(format!("a mount does not end: {error:#}"));
+                self.report
+                    .findings
+                    .push(format!("a mount does not end: {error:#}"));
             }
         }
         Ok(self.report)

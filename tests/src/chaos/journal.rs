@@ -77,7 +77,9 @@ impl Journal {
     /// The file cannot be opened.
     pub fn open(path: &Path) -> Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path);
-        Ok(Self { file: file.with_context(|| path.display().to_string())? })
+        Ok(Self {
+            file: file.with_context(|| path.display().to_string())?,
+        })
     }
 
     /// Appends a line.
@@ -95,14 +97,20 @@ impl Journal {
     /// # Errors
     /// The file cannot be written.
     pub fn violation(&mut self, text: String) -> io::Result<()> {
-        self.add(&Line::Violation(format!("{text} (at {:.3} s)", now() as f64 / 1e9)))
+        self.add(&Line::Violation(format!(
+            "{text} (at {:.3} s)",
+            now() as f64 / 1e9
+        )))
     }
 }
 
 /// Current time in nanoseconds of the machine's monotonic clock, which all processes share.
 #[must_use]
 pub fn now() -> Ns {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: the call only fills the given structure.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
     Ns::try_from(time.tv_sec).unwrap_or(0) * 1_000_000_000 + Ns::try_from(time.tv_nsec).unwrap_or(0)
@@ -117,7 +125,9 @@ pub fn read(path: &Path) -> Result<Vec<Line>> {
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     whole
         .lines()
-        .map(|line| serde_json::from_str(line).with_context(|| format!("{}: {line}", path.display())))
+        .map(|line| {
+            serde_json::from_str(line).with_context(|| format!("{}: {line}", path.display()))
+        })
         .collect()
 }
 
@@ -137,7 +147,8 @@ pub fn operations(client: &str, lines: &[Line]) -> Vec<Operation> {
             }),
             Line::Returned { answer, at } => {
                 if let Some(last) = operations.last_mut() {
-                    (last.returned, last.answer) = (*at, answer.clone());
+                    last.returned = *at;
+                    last.answer = answer.clone();
                 }
             }
             Line::Tree { .. } | Line::Step { .. } | Line::Violation(_) => {}
@@ -156,9 +167,20 @@ mod tests {
         let path = dir.path().join("journal");
         let mut journal = Journal::open(&path)?;
         let object = Object::Directory(3);
-        journal.add(&Line::Called { object, call: Call::Put { name: 1, ino: 7 }, at: 10 })?;
-        journal.add(&Line::Returned { answer: Answer::Done, at: 20 })?;
-        journal.add(&Line::Called { object, call: Call::Unlink { name: 1 }, at: 30 })?;
+        journal.add(&Line::Called {
+            object,
+            call: Call::Put { name: 1, ino: 7 },
+            at: 10,
+        })?;
+        journal.add(&Line::Returned {
+            answer: Answer::Done,
+            at: 20,
+        })?;
+        journal.add(&Line::Called {
+            object,
+            call: Call::Unlink { name: 1 },
+            at: 30,
+        })?;
         journal.file.write_all(b"{\"Returned\":{\"ans")?;
         let found = operations("w", &read(&path)?);
         assert_eq!(found.len(), 2);

@@ -31,28 +31,47 @@ impl Field {
         self.demand("all nodes are there", UP_MAX, &mut trouble, Self::all_there)?;
         self.excuse_nothing();
         let before = self.workers.successes()?;
-        self.demand("every worker gets on", PROGRESS_MAX, &mut trouble, |field, trouble| {
-            let now = field.workers.successes()?;
-            *trouble =
-                now.iter().zip(&before).filter(|(now, old)| now.1 <= old.1).map(|(now, _)| now.0.clone()).collect();
-            Ok(trouble.is_empty())
-        })?;
+        self.demand(
+            "every worker gets on",
+            PROGRESS_MAX,
+            &mut trouble,
+            |field, trouble| {
+                let now = field.workers.successes()?;
+                *trouble = now
+                    .iter()
+                    .zip(&before)
+                    .filter(|(now, old)| now.1 <= old.1)
+                    .map(|(now, _)| now.0.clone())
+                    .collect();
+                Ok(trouble.is_empty())
+            },
+        )?;
         self.workers.ask_to_end()?;
-        self.demand("the workers end", END_MAX, &mut trouble, |field, _| Ok(field.workers.are_over()))?;
+        self.demand("the workers end", END_MAX, &mut trouble, |field, _| {
+            Ok(field.workers.are_over())
+        })?;
         for finding in self.workers.collect()? {
             self.finding(finding);
         }
-        self.demand("every chunk has its copies", HEAL_MAX, &mut trouble, |field, trouble| {
-            field.asked(&["wait", "healthy", "--timeout", "3s"], trouble)
-        })?;
-        self.demand("fsck finds nothing", WHOLE_MAX, &mut trouble, |field, trouble| {
-            field.asked(&["fsck", "--verify"], trouble)
-        })?;
+        self.demand(
+            "every chunk has its copies",
+            HEAL_MAX,
+            &mut trouble,
+            |field, trouble| field.asked(&["wait", "healthy", "--timeout", "3s"], trouble),
+        )?;
+        self.demand(
+            "fsck finds nothing",
+            WHOLE_MAX,
+            &mut trouble,
+            |field, trouble| field.asked(&["fsck", "--verify"], trouble),
+        )?;
         let healed = begun.elapsed();
         self.say(&format!("all is well after {:.1} s", healed.as_secs_f64()));
         self.report.healed_in = self.report.healed_in.max(healed);
         self.workers.launch(Kind::Audit, AUDITOR, 0)?;
-        self.demand("everything is read", AUDIT_MAX, &mut trouble, |field, _| Ok(field.workers.are_over()))?;
+        self.demand("everything is read", AUDIT_MAX, &mut trouble, |field, _| {
+            Ok(field.workers.are_over())
+        })?;
         for finding in self.workers.collect()? {
             self.finding(finding);
         }
@@ -77,11 +96,17 @@ impl Field {
         loop {
             self.tick()?;
             if holds(self, trouble)? {
-                self.say(&format!("{what} after {:.1} s", begun.elapsed().as_secs_f64()));
+                self.say(&format!(
+                    "{what} after {:.1} s",
+                    begun.elapsed().as_secs_f64()
+                ));
                 return Ok(());
             }
             if begun.elapsed() > max {
-                self.finding(format!("{what}: not {} s after the faults ended: {trouble}", max.as_secs()));
+                self.finding(format!(
+                    "{what}: not {} s after the faults ended: {trouble}",
+                    max.as_secs()
+                ));
                 return Ok(());
             }
         }
@@ -92,14 +117,21 @@ impl Field {
             "a process is not up".clone_into(trouble);
             return Ok(false);
         }
-        let output = self.cluster.dfsctl(&["--deadline", "3s", "status", "--json"])?;
+        let output = self
+            .cluster
+            .dfsctl(&["--deadline", "3s", "status", "--json"])?;
         let Ok(status) = serde_json::from_str::<Value>(&output.stdout) else {
             *trouble = output.stderr;
             return Ok(false);
         };
-        let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
-        let caught_up =
-            members.len() == 3 && members.iter().all(|member| member["reachable"] == true && member["lag"] == 0);
+        let members = status["meta"]["members"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        let caught_up = members.len() == 3
+            && members
+                .iter()
+                .all(|member| member["reachable"] == true && member["lag"] == 0);
         *trouble = format!("{} {}", status["meta"], status["nodes"]);
         Ok(caught_up && alive(&status) == 4)
     }
@@ -120,11 +152,16 @@ impl Field {
         // session ends.
         let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers 2>/dev/null; do sleep 1; done' || rm -rf trees registers; }";
         if let Err(error) = files::sh(script, &[&path]) {
-            self.finding(format!("the files of the round cannot be removed: {error:#}"));
+            self.finding(format!(
+                "the files of the round cannot be removed: {error:#}"
+            ));
         }
         let is_empty = || files::names(&path).is_ok_and(|names| names.is_empty());
         if wait::within("an empty tree", Duration::from_secs(5), is_empty).is_err() {
-            self.finding(format!("what was removed is still listed: {:?}", files::names(&path)));
+            self.finding(format!(
+                "what was removed is still listed: {:?}",
+                files::names(&path)
+            ));
         }
         Ok(())
     }

@@ -52,7 +52,12 @@ pub(super) fn object_name(object: Object) -> String {
 /// The object with this file name.
 pub(super) fn object_of(name: &str) -> Option<Object> {
     let directory = || name.strip_prefix('d')?.parse().ok().map(Object::Directory);
-    let register = || name.strip_prefix("own-")?.parse().ok().map(Object::Register);
+    let register = || {
+        name.strip_prefix("own-")?
+            .parse()
+            .ok()
+            .map(Object::Register)
+    };
     directory().or_else(register)
 }
 
@@ -106,7 +111,9 @@ pub(super) fn work(worker: Worker) -> Result<()> {
             register.worker.pause(50, 200);
             continue;
         };
-        let opened = register.worker.timed("mkdir", || root.dir(&object_name(object)))?;
+        let opened = register
+            .worker
+            .timed("mkdir", || root.dir(&object_name(object)))?;
         let Ok(dir) = opened else { continue };
         register.step(object, &dir, &new, &root)?;
     }
@@ -119,7 +126,13 @@ struct Register {
 }
 
 impl Register {
-    fn step(&mut self, object: Object, dir: &MountDir, new: &MountDir, root: &MountDir) -> Result<()> {
+    fn step(
+        &mut self,
+        object: Object,
+        dir: &MountDir,
+        new: &MountDir,
+        root: &MountDir,
+    ) -> Result<()> {
         let name = u8::try_from(self.worker.rng.below(u64::from(NAMES)))?;
         match self.worker.rng.below(12) {
             0..=2 => self.put(object, dir, new, name, false),
@@ -139,15 +152,27 @@ impl Register {
     }
 
     fn called(&mut self, object: Object, call: Call) -> Result<()> {
-        Ok(self.worker.journal.add(&Line::Called { object, call, at: now() })?)
+        Ok(self.worker.journal.add(&Line::Called {
+            object,
+            call,
+            at: now(),
+        })?)
     }
 
     fn returned(&mut self, answer: Answer) -> Result<()> {
-        Ok(self.worker.journal.add(&Line::Returned { answer, at: now() })?)
+        Ok(self
+            .worker
+            .journal
+            .add(&Line::Returned { answer, at: now() })?)
     }
 
     /// Runs a change and records its result.
-    fn change(&mut self, object: Object, call: Call, change: impl FnOnce() -> io::Result<()>) -> Result<Option<i32>> {
+    fn change(
+        &mut self,
+        object: Object,
+        call: Call,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> Result<Option<i32>> {
         let what = format!("{call:?}");
         self.called(object, call)?;
         let done = self.worker.timed(&what, change)?;
@@ -162,10 +187,19 @@ impl Register {
     }
 
     /// Puts a new file under `name`, replacing an existing file unless `only_if_free` is set.
-    fn put(&mut self, object: Object, dir: &MountDir, new: &MountDir, name: u8, only_if_free: bool) -> Result<()> {
+    fn put(
+        &mut self,
+        object: Object,
+        dir: &MountDir,
+        new: &MountDir,
+        name: u8,
+        only_if_free: bool,
+    ) -> Result<()> {
         let value = self.value();
         let from = new.join(&format!("{value:x}"));
-        let written = self.worker.timed("write new", || write_whole(&from, &content(value)))?;
+        let written = self
+            .worker
+            .timed("write new", || write_whole(&from, &content(value)))?;
         if written.is_err() {
             let _ = self.worker.timed("remove new", || fs::remove_file(&from))?;
             return Ok(());
@@ -173,15 +207,21 @@ impl Register {
         let to = dir.join(&self::name(name));
         let (call, failed) = if only_if_free {
             let call = Call::Link { name, ino: value };
-            (call.clone(), self.change(object, call, || fs::hard_link(&from, &to))?)
+            (
+                call.clone(),
+                self.change(object, call, || fs::hard_link(&from, &to))?,
+            )
         } else {
             let call = Call::Put { name, ino: value };
-            (call.clone(), self.change(object, call, || rename(&from, &to, 0))?)
+            (
+                call.clone(),
+                self.change(object, call, || rename(&from, &to, 0))?,
+            )
         };
         if failed == Some(libc::ENOENT) {
-            self.worker
-                .journal
-                .violation(format!("{call:?}: the new file, whose close was acknowledged, is missing"))?;
+            self.worker.journal.violation(format!(
+                "{call:?}: the new file, whose close was acknowledged, is missing"
+            ))?;
         }
         if only_if_free {
             let _ = self.worker.timed("remove new", || fs::remove_file(&from))?;
@@ -191,28 +231,45 @@ impl Register {
 
     fn unlink(&mut self, object: Object, dir: &MountDir, name: u8) -> Result<()> {
         let path = dir.join(&self::name(name));
-        self.change(object, Call::Unlink { name }, || fs::remove_file(path)).map(drop)
+        self.change(object, Call::Unlink { name }, || fs::remove_file(path))
+            .map(drop)
     }
 
     fn rename(&mut self, object: Object, dir: &MountDir, from: u8) -> Result<()> {
         // Workers with even numbers use one mount, the others the other one. The distances ensure that no pair of names
         // is renamed through both mounts.
-        let distance = if self.worker.task.number.is_multiple_of(2) { 2 } else { *self.worker.rng.pick(&[1, 3]) };
+        let distance = if self.worker.task.number.is_multiple_of(2) {
+            2
+        } else {
+            *self.worker.rng.pick(&[1, 3])
+        };
         let to = (from + distance) % NAMES;
-        let (no_replace, exchange) = *self.worker.rng.pick(&[(false, false), (true, false), (false, true)]);
+        let (no_replace, exchange) =
+            *self
+                .worker
+                .rng
+                .pick(&[(false, false), (true, false), (false, true)]);
         let flags = match (no_replace, exchange) {
             (true, _) => libc::RENAME_NOREPLACE,
             (_, true) => libc::RENAME_EXCHANGE,
             _ => 0,
         };
-        let (source, target) = (dir.join(&name(from)), dir.join(&name(to)));
-        let call = Call::Rename { from, to, no_replace, exchange };
-        self.change(object, call, || rename(&source, &target, flags)).map(drop)
+        let source = dir.join(&name(from));
+        let target = dir.join(&name(to));
+        let call = Call::Rename {
+            from,
+            to,
+            no_replace,
+            exchange,
+        };
+        self.change(object, call, || rename(&source, &target, flags))
+            .map(drop)
     }
 
     fn overwrite(&mut self, root: &MountDir) -> Result<()> {
         let (object, name) = own_file(self.worker.task.number, now() / EPOCH_NS);
-        let (path, value) = (root.join(&name), self.value());
+        let path = root.join(&name);
+        let value = self.value();
         let written = self.worker.timed("write own", || -> io::Result<File> {
             let mut file = File::create(&path)?;
             file.write_all(&content(value))?;
@@ -230,7 +287,11 @@ impl Register {
     /// Reads the file that a worker on the other mount overwrites.
     fn read_other(&mut self, root: &MountDir) -> Result<()> {
         let mine = self.worker.task.number;
-        let other = if mine.is_multiple_of(2) { mine + 1 } else { mine - 1 };
+        let other = if mine.is_multiple_of(2) {
+            mine + 1
+        } else {
+            mine - 1
+        };
         let (object, name) = own_file(other, now() / EPOCH_NS);
         self.read(object, Call::Read, &root.join(&name))
     }
@@ -253,7 +314,8 @@ impl Register {
                     (Err(_), _) => return Ok(()),
                     (Ok(_), Some(value)) => Some(value),
                     (Ok(_), None) => {
-                        let text = format!("{object:?} {what}: {} bytes that nobody wrote", bytes.len());
+                        let text =
+                            format!("{object:?} {what}: {} bytes that nobody wrote", bytes.len());
                         return Ok(self.worker.journal.violation(text)?);
                     }
                 }
@@ -261,8 +323,15 @@ impl Register {
             Err(error) if errno(&error) == libc::ENOENT => None,
             Err(_) => return Ok(()),
         };
-        self.worker.journal.add(&Line::Called { object, call: call.clone(), at: called })?;
-        Ok(self.worker.journal.add(&Line::Returned { answer: answered(value), at: chosen })?)
+        self.worker.journal.add(&Line::Called {
+            object,
+            call: call.clone(),
+            at: called,
+        })?;
+        Ok(self.worker.journal.add(&Line::Returned {
+            answer: answered(value),
+            at: chosen,
+        })?)
     }
 }
 

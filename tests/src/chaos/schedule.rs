@@ -93,7 +93,9 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::KillAll | Self::KillLeader | Self::StopLeader => write!(f, "{}", self.kind()),
-            Self::Cut { host, way, others } => write!(f, "cut {way:?} {host} from {}", others.join(" ")),
+            Self::Cut { host, way, others } => {
+                write!(f, "cut {way:?} {host} from {}", others.join(" "))
+            }
             Self::Kill(name)
             | Self::KillServing(name)
             | Self::Stop(name)
@@ -125,7 +127,11 @@ pub struct Strike {
 #[must_use]
 pub fn plan(seed: u64, shape: &Shape, length: Duration) -> Vec<Strike> {
     let mut rng = Rng::new(seed, 1);
-    let mut planner = Planner { shape, victims: victims(&mut rng, shape), rng };
+    let mut planner = Planner {
+        shape,
+        victims: victims(&mut rng, shape),
+        rng,
+    };
     let mut strikes = Vec::new();
     let mut at = planner.ms(500, 1500);
     while at < length {
@@ -136,7 +142,10 @@ pub fn plan(seed: u64, shape: &Shape, length: Duration) -> Vec<Strike> {
 }
 
 fn victims(rng: &mut Rng, shape: &Shape) -> [String; 2] {
-    [rng.pick(&shape.storages).clone(), rng.pick(&shape.metas).clone()]
+    [
+        rng.pick(&shape.storages).clone(),
+        rng.pick(&shape.metas).clone(),
+    ]
 }
 
 struct Planner<'a> {
@@ -161,7 +170,12 @@ impl Planner<'_> {
             Fault::KillAll => self.ms(100, 2000),
             _ => self.ms(200, 8000),
         };
-        Strike { at, fault, lasts, salt: self.rng.next() }
+        Strike {
+            at,
+            fault,
+            lasts,
+            salt: self.rng.next(),
+        }
     }
 
     fn fault(&mut self) -> Fault {
@@ -183,12 +197,22 @@ impl Planner<'_> {
     }
 
     fn cut(&mut self) -> Fault {
-        let hosts = [&self.shape.metas[..], &self.shape.storages[..], &self.shape.mounts[..]].concat();
+        let hosts = [
+            &self.shape.metas[..],
+            &self.shape.storages[..],
+            &self.shape.mounts[..],
+        ]
+        .concat();
         let host = self.rng.pick(&hosts).clone();
-        let way = *self.rng.pick(&[Way::Both, Way::Both, Way::Outward, Way::Inward]);
+        let way = *self
+            .rng
+            .pick(&[Way::Both, Way::Both, Way::Outward, Way::Inward]);
         // Cut the machine off from all others or only from some.
         let all = self.rng.once_in(2);
-        let others = hosts.into_iter().filter(|other| *other != host && (all || self.rng.below(5) < 3)).collect();
+        let others = hosts
+            .into_iter()
+            .filter(|other| *other != host && (all || self.rng.below(5) < 3))
+            .collect();
         Fault::Cut { host, way, others }
     }
 
@@ -244,18 +268,24 @@ mod tests {
         for seed in 0..200 {
             let strikes = plan(seed, &shape(), Duration::from_secs(60));
             assert!(strikes.windows(2).all(|pair| pair[0].at <= pair[1].at));
-            let (mut storages, mut metas) = (BTreeSet::new(), Vec::new());
+            let mut storages = BTreeSet::new();
+            let mut metas = Vec::new();
             for strike in &strikes {
                 kinds.insert(strike.fault.kind());
                 match &strike.fault {
                     Fault::FlipChunks(name) | Fault::CutChunks(name) | Fault::WipeStorage(name) => {
                         storages.insert(name.clone());
                     }
-                    Fault::FlipLog(name) | Fault::CutLog(name) | Fault::WipeMeta(name) => metas.push(name.clone()),
+                    Fault::FlipLog(name) | Fault::CutLog(name) | Fault::WipeMeta(name) => {
+                        metas.push(name.clone())
+                    }
                     _ => {}
                 }
             }
-            assert!(storages.len() <= 1 && metas.len() <= 1, "seed {seed}: {storages:?} {metas:?}");
+            assert!(
+                storages.len() <= 1 && metas.len() <= 1,
+                "seed {seed}: {storages:?} {metas:?}"
+            );
         }
         assert_eq!(kinds.len(), 15, "{kinds:?}");
     }

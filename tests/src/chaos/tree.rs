@@ -28,7 +28,11 @@ const PATIENCE: Duration = Duration::from_secs(45);
 pub(super) const KILL_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn work(worker: Worker) -> Result<()> {
-    let mut trees = Trees { worker, made: 0, kept: Vec::new() };
+    let mut trees = Trees {
+        worker,
+        made: 0,
+        kept: Vec::new(),
+    };
     while !trees.worker.is_over() {
         trees.worker.pause(50, 400);
         trees.step()?;
@@ -77,7 +81,9 @@ impl Trees {
 
     fn place(&mut self, mount: usize) -> Result<Option<MountDir>> {
         let path = self.worker.task.mounts[mount].clone();
-        let opened = self.worker.timed("open trees", || MountDir::open(&path).and_then(|root| root.dir(ROOT)))?;
+        let opened = self.worker.timed("open trees", || {
+            MountDir::open(&path).and_then(|root| root.dir(ROOT))
+        })?;
         if opened.is_err() {
             self.worker.pause(50, 300);
         }
@@ -85,26 +91,42 @@ impl Trees {
     }
 
     fn now(&mut self, tree: &Tree, state: TreeState) -> Result<()> {
-        let (number, manifest) = (tree.number, tree.manifest.clone());
-        Ok(self.worker.journal.add(&Line::Tree { number, manifest, state })?)
+        let number = tree.number;
+        let manifest = tree.manifest.clone();
+        Ok(self.worker.journal.add(&Line::Tree {
+            number,
+            manifest,
+            state,
+        })?)
     }
 
     fn step_done(&mut self, what: &str, well: bool) -> Result<()> {
-        Ok(self.worker.journal.add(&Line::Step { what: what.to_owned(), well })?)
+        Ok(self.worker.journal.add(&Line::Step {
+            what: what.to_owned(),
+            well,
+        })?)
     }
 
     /// Runs a program in a directory of a mount, and kills it if it takes too long.
     fn run(&mut self, dir: &MountDir, program: &str, args: &[&str]) -> Result<Ended> {
         let mut command = Command::new(program);
-        command.args(args).env("LC_ALL", "C").current_dir(dir.join("."));
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(args)
+            .env("LC_ALL", "C")
+            .current_dir(dir.join("."));
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         // The program is killed when this worker ends.
         // SAFETY: one system call between fork and exec.
         unsafe {
-            command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-                0 => Ok(()),
-                _ => Err(std::io::Error::last_os_error()),
-            });
+            command.pre_exec(
+                || match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
+                    0 => Ok(()),
+                    _ => Err(std::io::Error::last_os_error()),
+                },
+            );
         }
         let begun = Instant::now();
         let mut child = match command.spawn() {
@@ -112,16 +134,29 @@ impl Trees {
             // The directory disappeared with its mount.
             Err(error) => {
                 let status = std::os::unix::process::ExitStatusExt::from_raw(1 << 8);
-                return Ok(Ended { status, stdout: String::new(), stderr: error.to_string() });
+                return Ok(Ended {
+                    status,
+                    stdout: String::new(),
+                    stderr: error.to_string(),
+                });
             }
         };
         let readers = [drain(child.stdout.take()), drain(child.stderr.take())];
-        let status = match wait::some_within(program, PATIENCE, || child.try_wait().ok().flatten()) {
+        let status = match wait::some_within(program, PATIENCE, || child.try_wait().ok().flatten())
+        {
             Ok(status) => status,
             Err(_) => self.give_up(&mut child, program, begun)?,
         };
-        let [stdout, stderr] = readers.map(|reader| reader.and_then(|reader| reader.join().ok()).unwrap_or_default());
-        Ok(Ended { status, stdout, stderr })
+        let [stdout, stderr] = readers.map(|reader| {
+            reader
+                .and_then(|reader| reader.join().ok())
+                .unwrap_or_default()
+        });
+        Ok(Ended {
+            status,
+            stdout,
+            stderr,
+        })
     }
 
     fn give_up(&mut self, child: &mut Child, program: &str, begun: Instant) -> Result<ExitStatus> {
@@ -129,8 +164,12 @@ impl Trees {
         match wait::some_within(program, KILL_MAX, || child.try_wait().ok().flatten()) {
             Ok(status) => Ok(status),
             Err(_) => {
-                let stack = fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
-                let text = format!("{program} cannot be killed, begun {:?} ago; it waits in\n{stack}", begun.elapsed());
+                let stack =
+                    fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
+                let text = format!(
+                    "{program} cannot be killed, begun {:?} ago; it waits in\n{stack}",
+                    begun.elapsed()
+                );
                 self.worker.journal.violation(text)?;
                 Ok(child.wait()?)
             }
@@ -138,13 +177,21 @@ impl Trees {
     }
 
     fn copy(&mut self) -> Result<()> {
-        let Some(place) = self.place(0)? else { return Ok(()) };
+        let Some(place) = self.place(0)? else {
+            return Ok(());
+        };
         self.made += 1;
-        let number = (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.made;
+        let number =
+            (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.made;
         let source = self.worker.task.state.join(format!("source-{number:x}"));
         let manifest = source.with_extension("sha256");
         own(make(&source, &manifest, number), "make a tree")?;
-        let mut tree = Tree { number, name: format!("t{number:x}"), manifest, whole: false };
+        let mut tree = Tree {
+            number,
+            name: format!("t{number:x}"),
+            manifest,
+            whole: false,
+        };
         self.now(&tree, TreeState::Unsure)?;
         let source = source.display().to_string();
         let ended = self.run(&place, "cp", &["-a", &source, &tree.name])?;
@@ -157,33 +204,46 @@ impl Trees {
         // The state of a partial copy is unknown, but it may need to be removed.
         tree.whole = well;
         self.kept.push(tree);
-        if well { self.check(self.kept.len() - 1) } else { self.remove(self.kept.len() - 1) }
+        if well {
+            self.check(self.kept.len() - 1)
+        } else {
+            self.remove(self.kept.len() - 1)
+        }
     }
 
     /// Verifies a tree on one of the mounts.
     fn check(&mut self, at: usize) -> Result<()> {
         let mount = usize::try_from(self.worker.rng.below(2))?;
-        let Some(place) = self.place(mount)? else { return Ok(()) };
-        let (name, manifest) = (self.kept[at].name.clone(), self.kept[at].manifest.display().to_string());
+        let Some(place) = self.place(mount)? else {
+            return Ok(());
+        };
+        let name = self.kept[at].name.clone();
+        let manifest = self.kept[at].manifest.display().to_string();
         let path = place.join(&name);
         let dir = match self.worker.timed("open tree", || MountDir::open(&path))? {
             Ok(dir) => dir,
             Err(error) => {
                 if errno(&error) == libc::ENOENT {
-                    self.worker.journal.violation(format!("tree {name} is missing on mount {mount}"))?;
+                    self.worker
+                        .journal
+                        .violation(format!("tree {name} is missing on mount {mount}"))?;
                 }
                 return self.step_done("sha256sum", false);
             }
         };
         let ended = self.run(&dir, "sha256sum", &["--check", "--quiet", &manifest])?;
         if let Some(what) = verdict(&ended) {
-            self.worker.journal.violation(format!("tree {name} on mount {mount}: {what}"))?;
+            self.worker
+                .journal
+                .violation(format!("tree {name} on mount {mount}: {what}"))?;
         }
         self.step_done("sha256sum", ended.status.success())
     }
 
     fn rename(&mut self, at: usize) -> Result<()> {
-        let Some(place) = self.place(0)? else { return Ok(()) };
+        let Some(place) = self.place(0)? else {
+            return Ok(());
+        };
         let mut tree = self.kept.swap_remove(at);
         let to = format!("t{:x}-{:x}", tree.number, self.worker.rng.below(1 << 32));
         let from = std::mem::replace(&mut tree.name, to.clone());
@@ -200,7 +260,9 @@ impl Trees {
     }
 
     fn remove(&mut self, at: usize) -> Result<()> {
-        let Some(place) = self.place(0)? else { return Ok(()) };
+        let Some(place) = self.place(0)? else {
+            return Ok(());
+        };
         let tree = self.kept.swap_remove(at);
         self.now(&tree, TreeState::Unsure)?;
         let ended = self.run(&place, "rm", &["-r", "-f", &tree.name])?;
@@ -211,14 +273,22 @@ impl Trees {
         }
         self.now(&tree, TreeState::Gone(tree.name.clone()))?;
         let path = place.join(&tree.name);
-        if self.worker.timed("look", || fs::symlink_metadata(&path))?.is_ok() {
-            self.worker.journal.violation(format!("tree {} is there after rm -r", tree.name))?;
+        if self
+            .worker
+            .timed("look", || fs::symlink_metadata(&path))?
+            .is_ok()
+        {
+            self.worker
+                .journal
+                .violation(format!("tree {} is there after rm -r", tree.name))?;
         }
         Ok(())
     }
 }
 
-fn drain(pipe: Option<impl std::io::Read + Send + 'static>) -> Option<std::thread::JoinHandle<String>> {
+fn drain(
+    pipe: Option<impl std::io::Read + Send + 'static>,
+) -> Option<std::thread::JoinHandle<String>> {
     let mut pipe = pipe?;
     Some(std::thread::spawn(move || {
         let mut bytes = Vec::new();
@@ -231,8 +301,13 @@ fn drain(pipe: Option<impl std::io::Read + Send + 'static>) -> Option<std::threa
 /// The line of the `sha256sum` output that no fault can excuse: wrong bytes or a missing file.
 fn verdict(ended: &Ended) -> Option<String> {
     let wrong = ended.stdout.lines().find(|line| line.ends_with(": FAILED"));
-    let lost = ended.stderr.lines().find(|line| line.contains("No such file or directory"));
-    wrong.or(lost).map(|line| format!("{line} ({})", ended.status))
+    let lost = ended
+        .stderr
+        .lines()
+        .find(|line| line.contains("No such file or directory"));
+    wrong
+        .or(lost)
+        .map(|line| format!("{line} ({})", ended.status))
 }
 
 /// Creates a tree of random files, from empty to several chunks long, and the file with their checksums.
@@ -248,7 +323,8 @@ fn make(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
                 5 => 0,
                 _ => rng.range(1, 9000),
             };
-            let (name, bytes) = (format!("{sub}/f{file}"), files::noise(seed ^ (file << 8), length as usize));
+            let name = format!("{sub}/f{file}");
+            let bytes = files::noise(seed ^ (file << 8), length as usize);
             fs::write(dir.join(&name), &bytes)?;
             sums.push_str(&format!("{}  {name}\n", files::sha256_of(&bytes)));
         }
@@ -257,8 +333,15 @@ fn make(dir: &Path, manifest: &Path, seed: u64) -> std::io::Result<()> {
 }
 
 /// Verifies a tree after recovery, when any failure is a finding. Returns what is wrong.
-pub(super) fn audit(worker: &mut Worker, mount: &MountDir, name: &str, manifest: &Path) -> Result<Option<String>> {
-    let dir = match worker.timed("open tree", || MountDir::open(&mount.join(&format!("{ROOT}/{name}"))))? {
+pub(super) fn audit(
+    worker: &mut Worker,
+    mount: &MountDir,
+    name: &str,
+    manifest: &Path,
+) -> Result<Option<String>> {
+    let dir = match worker.timed("open tree", || {
+        MountDir::open(&mount.join(&format!("{ROOT}/{name}")))
+    })? {
         Ok(dir) => dir,
         Err(error) => return Ok(Some(error.to_string())),
     };
@@ -269,7 +352,9 @@ pub(super) fn audit(worker: &mut Worker, mount: &MountDir, name: &str, manifest:
         .current_dir(dir.join("."))
         .output();
     let output = program.context("sha256sum")?;
-    let said = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    let said = [output.stdout, output.stderr]
+        .map(|text| String::from_utf8_lossy(&text).into_owned())
+        .concat();
     Ok((!output.status.success()).then_some(said))
 }
 
@@ -282,15 +367,24 @@ mod tests {
     #[test]
     fn checksums_of_trees_hold_and_differences_are_seen() -> Result<()> {
         let dir = tempfile::tempdir()?;
-        let (tree, manifest) = (dir.path().join("tree"), dir.path().join("sums"));
+        let tree = dir.path().join("tree");
+        let manifest = dir.path().join("sums");
         make(&tree, &manifest, 5)?;
         let check = || -> Result<Ended> {
             let mut command = Command::new("sha256sum");
-            command.args(["--check", "--quiet"]).arg(&manifest).env("LC_ALL", "C").current_dir(&tree);
+            command
+                .args(["--check", "--quiet"])
+                .arg(&manifest)
+                .env("LC_ALL", "C")
+                .current_dir(&tree);
             let output = command.output()?;
-            let [stdout, stderr] =
-                [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-            Ok(Ended { status: output.status, stdout, stderr })
+            let [stdout, stderr] = [output.stdout, output.stderr]
+                .map(|text| String::from_utf8_lossy(&text).into_owned());
+            Ok(Ended {
+                status: output.status,
+                stdout,
+                stderr,
+            })
         };
         assert_eq!(verdict(&check()?), None);
         fs::write(tree.join("a/f0"), b"other bytes")?;
@@ -302,7 +396,11 @@ mod tests {
             stdout: "a/f1: FAILED open or read\n".into(),
             stderr: "sha256sum: a/f1: Input/output error\n".into(),
         };
-        assert_eq!(verdict(&unreadable), None, "faults may keep a file from being read");
+        assert_eq!(
+            verdict(&unreadable),
+            None,
+            "faults may keep a file from being read"
+        );
         Ok(())
     }
 }

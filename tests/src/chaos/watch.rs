@@ -39,7 +39,13 @@ pub(super) struct Workers {
 
 impl Workers {
     pub(super) fn new(scratch: PathBuf, mounts: Vec<PathBuf>) -> Self {
-        Self { state: scratch.clone(), scratch, mounts, running: Vec::new(), hung: BTreeSet::new() }
+        Self {
+            state: scratch.clone(),
+            scratch,
+            mounts,
+            running: Vec::new(),
+            hung: BTreeSet::new(),
+        }
     }
 
     /// Starts the workers of a round.
@@ -48,7 +54,11 @@ impl Workers {
         fs::create_dir_all(&self.state)?;
         self.hung.clear();
         for number in 0..REGISTERS + TREES {
-            let kind = if number < REGISTERS { Kind::Register } else { Kind::Tree };
+            let kind = if number < REGISTERS {
+                Kind::Register
+            } else {
+                Kind::Tree
+            };
             self.launch(kind, number, seed)?;
         }
         Ok(())
@@ -59,12 +69,34 @@ impl Workers {
         let mut mounts = self.mounts.clone();
         let first = usize::try_from(number)? % mounts.len();
         mounts.rotate_left(first);
-        let task = Task { kind, number, seed, mounts, state: self.state.clone() };
+        let task = Task {
+            kind,
+            number,
+            seed,
+            mounts,
+            state: self.state.clone(),
+        };
         let said = File::create(self.state.join(format!("{}.log", task.name())))?;
-        let paths: Vec<_> = task.mounts.iter().map(|mount| mount.display().to_string()).collect();
+        let paths: Vec<_> = task
+            .mounts
+            .iter()
+            .map(|mount| mount.display().to_string())
+            .collect();
         let child = Command::new(bins::path("dfs-chaos")?)
-            .args(["worker", "--kind", &format!("{kind:?}").to_lowercase(), "--number", &number.to_string()])
-            .args(["--seed", &seed.to_string(), "--mounts", &paths.join(","), "--state"])
+            .args([
+                "worker",
+                "--kind",
+                &format!("{kind:?}").to_lowercase(),
+                "--number",
+                &number.to_string(),
+            ])
+            .args([
+                "--seed",
+                &seed.to_string(),
+                "--mounts",
+                &paths.join(","),
+                "--state",
+            ])
             .arg(&task.state)
             .stdin(Stdio::null())
             .stdout(said.try_clone()?)
@@ -79,11 +111,18 @@ impl Workers {
     pub(super) fn hangs(&mut self) -> Vec<String> {
         let mut found = Vec::new();
         for (task, child) in &self.running {
-            let Some((since, what)) = worker::pulse(&task.pulse()) else { continue };
+            let Some((since, what)) = worker::pulse(&task.pulse()) else {
+                continue;
+            };
             let taken = Duration::from_nanos(now().saturating_sub(since));
             if taken > HANG && self.hung.insert(task.name()) {
-                let stack = fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
-                found.push(format!("{}: {what} takes {:.0} s:\n{stack}", task.name(), taken.as_secs_f64()));
+                let stack =
+                    fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
+                found.push(format!(
+                    "{}: {what} takes {:.0} s:\n{stack}",
+                    task.name(),
+                    taken.as_secs_f64()
+                ));
             }
         }
         found
@@ -92,14 +131,22 @@ impl Workers {
     /// Number of successful operations of each worker.
     pub(super) fn successes(&self) -> Result<Vec<(String, usize)>> {
         let count = |task: &Task| -> Result<usize> {
-            Ok(journal::read(&task.journal())?.iter().filter(|line| is_success(line)).count())
+            Ok(journal::read(&task.journal())?
+                .iter()
+                .filter(|line| is_success(line))
+                .count())
         };
-        self.running.iter().map(|(task, _)| Ok((task.name(), count(task)?))).collect()
+        self.running
+            .iter()
+            .map(|(task, _)| Ok((task.name(), count(task)?)))
+            .collect()
     }
 
     /// Whether all workers have ended.
     pub(super) fn are_over(&mut self) -> bool {
-        self.running.iter_mut().all(|(_, child)| child.try_wait().is_ok_and(|status| status.is_some()))
+        self.running
+            .iter_mut()
+            .all(|(_, child)| child.try_wait().is_ok_and(|status| status.is_some()))
     }
 
     /// Asks all workers to end.
@@ -118,7 +165,9 @@ impl Workers {
                     let doing = worker::pulse(&task.pulse()).map(|(_, what)| what);
                     found.push(format!("{name} does not end; it is in {doing:?}"));
                     process::send(child.id(), libc::SIGKILL)?;
-                    match wait::some_within("end", super::tree::KILL_MAX, || child.try_wait().ok().flatten()) {
+                    match wait::some_within("end", super::tree::KILL_MAX, || {
+                        child.try_wait().ok().flatten()
+                    }) {
                         Ok(_) => continue,
                         Err(_) => {
                             found.push(format!("{name} cannot be killed"));
@@ -128,7 +177,8 @@ impl Workers {
                 }
             };
             if !status.success() {
-                let said = fs::read_to_string(self.state.join(format!("{name}.log"))).unwrap_or_default();
+                let said =
+                    fs::read_to_string(self.state.join(format!("{name}.log"))).unwrap_or_default();
                 found.push(format!("worker {name} ended with {status}: {said}"));
             }
         }
@@ -157,8 +207,14 @@ pub(super) fn journals(state: &Path) -> Result<Vec<(String, Vec<Line>)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(state)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "journal") {
-            let name = path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "journal")
+        {
+            let name = path
+                .file_stem()
+                .map(|stem| stem.to_string_lossy().into_owned())
+                .unwrap_or_default();
             found.push((name, journal::read(&path)?));
         }
     }

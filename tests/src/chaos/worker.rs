@@ -103,7 +103,9 @@ impl Worker {
     }
 
     pub(super) fn pause(&mut self, from_ms: u64, to_ms: u64) {
-        std::thread::sleep(std::time::Duration::from_millis(self.rng.range(from_ms, to_ms)));
+        std::thread::sleep(std::time::Duration::from_millis(
+            self.rng.range(from_ms, to_ms),
+        ));
     }
 
     /// Runs an operation and records its begin and end in the pulse file, so that the harness notices if it hangs.
@@ -152,7 +154,11 @@ impl MountDir {
 
     /// A path that leads through the open directory.
     pub(super) fn join(&self, name: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/fd/{}/{name}", std::process::id(), self.0.as_raw_fd()))
+        PathBuf::from(format!(
+            "/proc/{}/fd/{}/{name}",
+            std::process::id(),
+            self.0.as_raw_fd()
+        ))
     }
 
     /// Opens a subdirectory and creates it if it is missing.
@@ -173,10 +179,23 @@ pub(super) fn errno(error: &io::Error) -> i32 {
 /// Calls `renameat2(2)`.
 pub(super) fn rename(from: &Path, to: &Path, flags: u32) -> io::Result<()> {
     use std::{ffi::CString, os::unix::ffi::OsStrExt as _};
-    let (from, to) = (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
+    let from = CString::new(from.as_os_str().as_bytes())?;
+    let to = CString::new(to.as_os_str().as_bytes())?;
     // SAFETY: both pointers are C strings that outlive the call.
-    let done = unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let done = unsafe {
+        libc::renameat2(
+            libc::AT_FDCWD,
+            from.as_ptr(),
+            libc::AT_FDCWD,
+            to.as_ptr(),
+            flags,
+        )
+    };
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Marks an error that occurred outside of the cluster, and therefore ends the worker.

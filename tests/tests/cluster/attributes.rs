@@ -19,18 +19,28 @@ fn closing_an_empty_new_file_changes_no_times() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("cache=none")?;
     for (name, options) in [
-        ("read", File::options().read(true).custom_flags(libc::O_CREAT)),
+        (
+            "read",
+            File::options().read(true).custom_flags(libc::O_CREAT),
+        ),
         ("write", File::options().write(true).create_new(true)),
     ] {
         let path = mount.join(name);
         let file = options.open(&path)?;
         let times = |path: &Path| -> Result<_> {
             let attr = fs::metadata(path)?;
-            Ok(((attr.mtime(), attr.mtime_nsec()), (attr.ctime(), attr.ctime_nsec())))
+            Ok((
+                (attr.mtime(), attr.mtime_nsec()),
+                (attr.ctime(), attr.ctime_nsec()),
+            ))
         };
         let before = times(&path)?;
         files::close(file)?;
-        ensure!(times(&path)? == before, "{name}: {before:?}, {:?}", times(&path)?);
+        ensure!(
+            times(&path)? == before,
+            "{name}: {before:?}, {:?}",
+            times(&path)?
+        );
     }
     cluster.finish([mount])
 }
@@ -41,7 +51,11 @@ fn what_fstat_told_before_close_holds_after_it() -> Result<()> {
     let mount = cluster.mount_with("cache=none")?;
     let path = mount.join("f");
     for (round, length) in [10, CHUNK + 1, 3, 3].into_iter().enumerate() {
-        let mut file = File::options().write(true).create(true).truncate(true).open(&path)?;
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
         file.write_all(&vec![7; length])?;
         if round == 3 {
             file.set_permissions(Permissions::from_mode(0o600))?;
@@ -49,8 +63,20 @@ fn what_fstat_told_before_close_holds_after_it() -> Result<()> {
         let before = file.metadata()?;
         files::close(file)?;
         let after = fs::metadata(&path)?;
-        let facts = |of: &fs::Metadata| (of.mtime(), of.mtime_nsec(), of.ctime(), of.ctime_nsec(), of.len(), of.ino());
-        ensure!(facts(&before) == facts(&after), "round {round}: {before:?}, {after:?}");
+        let facts = |of: &fs::Metadata| {
+            (
+                of.mtime(),
+                of.mtime_nsec(),
+                of.ctime(),
+                of.ctime_nsec(),
+                of.len(),
+                of.ino(),
+            )
+        };
+        ensure!(
+            facts(&before) == facts(&after),
+            "round {round}: {before:?}, {after:?}"
+        );
     }
     cluster.finish([mount])
 }
@@ -59,7 +85,8 @@ fn what_fstat_told_before_close_holds_after_it() -> Result<()> {
 fn mode_owner_and_times_last() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
-    let (file, dir) = (mount.join("f"), mount.join("d"));
+    let file = mount.join("f");
+    let dir = mount.join("d");
     files::write(&file, b"x")?;
     fs::create_dir(&dir)?;
     let old = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
@@ -71,7 +98,10 @@ fn mode_owner_and_times_last() -> Result<()> {
     let check = |path: &Path| -> Result<()> {
         let attr = fs::metadata(path)?;
         ensure!((attr.uid(), attr.gid()) == (1234, 4321), "{attr:?}");
-        ensure!(attr.modified()? == old && attr.accessed()? == old, "{attr:?}");
+        ensure!(
+            attr.modified()? == old && attr.accessed()? == old,
+            "{attr:?}"
+        );
         Ok(())
     };
     check(&file)?;
@@ -105,11 +135,19 @@ fn times_at_the_ends_of_what_there_is_do_no_harm() -> Result<()> {
     files::write(&path, b"x")?;
     // Times are stored as 64-bit nanoseconds, which covers about 292 years before and after 1970. Other times are
     // clamped.
-    for (seconds, kept) in [(i64::MIN, i64::MIN / 1_000_000_000 - 1), (i64::MAX, i64::MAX / 1_000_000_000), (-7, -7)] {
-        let time = libc::timespec { tv_sec: seconds, tv_nsec: 0 };
+    for (seconds, kept) in [
+        (i64::MIN, i64::MIN / 1_000_000_000 - 1),
+        (i64::MAX, i64::MAX / 1_000_000_000),
+        (-7, -7),
+    ] {
+        let time = libc::timespec {
+            tv_sec: seconds,
+            tv_nsec: 0,
+        };
         let name = std::ffi::CString::new(path.to_string_lossy().as_bytes())?;
         // SAFETY: the name is NUL-terminated, and the array has the two times that utimensat(2) reads.
-        let code = unsafe { libc::utimensat(libc::AT_FDCWD, name.as_ptr(), [time, time].as_ptr(), 0) };
+        let code =
+            unsafe { libc::utimensat(libc::AT_FDCWD, name.as_ptr(), [time, time].as_ptr(), 0) };
         ensure!(code == 0, "{seconds}: {}", std::io::Error::last_os_error());
         let found = fs::metadata(&path)?.mtime();
         ensure!(found == kept, "{found} seconds instead of {kept}");
@@ -123,10 +161,22 @@ fn truncate_shorter_longer_and_to_nothing() -> Result<()> {
     let mut mount = cluster.mount()?;
     let bytes = files::noise(1, 2 * CHUNK + 100);
     let mut want = Vec::new();
-    for size in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK + 100, 3 * CHUNK, 5 * CHUNK + 7] {
+    for size in [
+        0,
+        1,
+        CHUNK - 1,
+        CHUNK,
+        CHUNK + 1,
+        2 * CHUNK + 100,
+        3 * CHUNK,
+        5 * CHUNK + 7,
+    ] {
         let path = mount.join(format!("t{size}"));
         files::write(&path, &bytes)?;
-        files::sh("truncate -s \"$2\" \"$1\"", &[&path, Path::new(&size.to_string())])?;
+        files::sh(
+            "truncate -s \"$2\" \"$1\"",
+            &[&path, Path::new(&size.to_string())],
+        )?;
         let mut content = bytes.clone();
         content.resize(size, 0);
         ensure!(fs::metadata(&path)?.len() == size as u64);
@@ -135,7 +185,11 @@ fn truncate_shorter_longer_and_to_nothing() -> Result<()> {
     }
     mount.remount()?;
     for (path, content) in want {
-        ensure!(fs::read(&path)? == content, "{} after remount", path.display());
+        ensure!(
+            fs::read(&path)? == content,
+            "{} after remount",
+            path.display()
+        );
     }
     cluster.finish([mount])
 }
@@ -175,7 +229,10 @@ fn cp_and_rsync_keep_attributes() -> Result<()> {
     files::sh("cp -a \"$1\" \"$2\"/cp", &[&source, mount.path()])?;
     let mut copies = vec!["cp"];
     if dfs_tests::tools::have("rsync")? {
-        files::sh("rsync -a \"$1\"/ \"$2\"/rsync && rsync -a \"$1\"/ \"$2\"/rsync", &[&source, mount.path()])?;
+        files::sh(
+            "rsync -a \"$1\"/ \"$2\"/rsync && rsync -a \"$1\"/ \"$2\"/rsync",
+            &[&source, mount.path()],
+        )?;
         copies.push("rsync");
     }
     mount.remount()?;
@@ -184,7 +241,10 @@ fn cp_and_rsync_keep_attributes() -> Result<()> {
         files::same_tree(&source, &copy)?;
         files::same_attributes(&source, &copy, "%p %y %m %U %G %T@ %l\\n", "")?;
     }
-    ensure!(fs::metadata(mount.join("cp/f"))?.nlink() == 2, "cp -a keeps hard links");
+    ensure!(
+        fs::metadata(mount.join("cp/f"))?.nlink() == 2,
+        "cp -a keeps hard links"
+    );
     cluster.finish([mount])
 }
 
@@ -192,9 +252,15 @@ fn cp_and_rsync_keep_attributes() -> Result<()> {
 fn special_files() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
-    files::sh("mkfifo \"$1\"/fifo && mknod \"$1\"/null c 1 3", &[mount.path()])?;
+    files::sh(
+        "mkfifo \"$1\"/fifo && mknod \"$1\"/null c 1 3",
+        &[mount.path()],
+    )?;
     mount.remount()?;
-    let text = files::sh("stat -c '%F %t %T' \"$1\"/fifo \"$1\"/null", &[mount.path()])?;
+    let text = files::sh(
+        "stat -c '%F %t %T' \"$1\"/fifo \"$1\"/null",
+        &[mount.path()],
+    )?;
     ensure!(text == "fifo 0 0\ncharacter special file 1 3\n", "{text}");
     cluster.finish([mount])
 }
@@ -206,7 +272,14 @@ fn sizes_of_trees_as_du_and_find_see_them() -> Result<()> {
     fs::create_dir_all(mount.join("a/b"))?;
     files::write(&mount.join("a/f"), &files::noise(1, 100_000))?;
     let attr = fs::metadata(mount.join("a/f"))?;
-    ensure!(attr.blocks() * 512 >= 100_000, "du would count {} bytes", attr.blocks() * 512);
-    ensure!(fs::metadata(mount.join("a"))?.nlink() == 3, "find relies on 2 + sub-directories");
+    ensure!(
+        attr.blocks() * 512 >= 100_000,
+        "du would count {} bytes",
+        attr.blocks() * 512
+    );
+    ensure!(
+        fs::metadata(mount.join("a"))?.nlink() == 3,
+        "find relies on 2 + sub-directories"
+    );
     cluster.finish([mount])
 }

@@ -13,8 +13,19 @@ use dfs_tests::{
 };
 
 /// Sizes around the boundaries of chunks and checksum blocks, and one with several chunks and a remainder.
-const SIZES: [usize; 11] =
-    [0, 1, 4095, 65_535, 65_536, 65_537, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, 3 * CHUNK + 12_345];
+const SIZES: [usize; 11] = [
+    0,
+    1,
+    4095,
+    65_535,
+    65_536,
+    65_537,
+    CHUNK - 1,
+    CHUNK,
+    CHUNK + 1,
+    2 * CHUNK,
+    3 * CHUNK + 12_345,
+];
 
 #[test]
 fn every_size_comes_back() -> Result<()> {
@@ -24,14 +35,26 @@ fn every_size_comes_back() -> Result<()> {
         let bytes = files::noise(seed, size);
         let path = mount.join(format!("f{size}"));
         files::write(&path, &bytes)?;
-        ensure!(fs::metadata(&path)?.len() == size as u64, "size {size} right after close");
-        ensure!(fs::read(&path)? == bytes, "bytes of {size} right after close");
+        ensure!(
+            fs::metadata(&path)?.len() == size as u64,
+            "size {size} right after close"
+        );
+        ensure!(
+            fs::read(&path)? == bytes,
+            "bytes of {size} right after close"
+        );
     }
     mount.remount()?;
     for (seed, size) in (1..).zip(SIZES) {
         let path = mount.join(format!("f{size}"));
-        ensure!(fs::metadata(&path)?.len() == size as u64, "size {size} after remount");
-        ensure!(fs::read(&path)? == files::noise(seed, size), "bytes of {size} after remount");
+        ensure!(
+            fs::metadata(&path)?.len() == size as u64,
+            "size {size} after remount"
+        );
+        ensure!(
+            fs::read(&path)? == files::noise(seed, size),
+            "bytes of {size} after remount"
+        );
     }
     cluster.finish([mount])
 }
@@ -46,7 +69,13 @@ fn empty_file() -> Result<()> {
     mount.remount()?;
     ensure!(fs::metadata(&path)?.len() == 0 && fs::read(&path)?.is_empty());
     let out = cluster.scratch()?.join("out");
-    cluster.dfsctl_ok(&["download", "--name", "/empty", "--out", &out.display().to_string()])?;
+    cluster.dfsctl_ok(&[
+        "download",
+        "--name",
+        "/empty",
+        "--out",
+        &out.display().to_string(),
+    ])?;
     ensure!(fs::read(out)?.is_empty());
     cluster.finish([mount])
 }
@@ -65,13 +94,20 @@ fn random_reads_see_the_bytes_at_their_offset() -> Result<()> {
         let mut random = [0; 16];
         place.fill(&mut random);
         let offset = u64::from_le_bytes(random[..8].try_into()?) as usize % bytes.len();
-        let length = (u64::from_le_bytes(random[8..].try_into()?) as usize % 300_000).min(bytes.len() - offset);
+        let length = (u64::from_le_bytes(random[8..].try_into()?) as usize % 300_000)
+            .min(bytes.len() - offset);
         let mut buffer = vec![0; length];
         file.read_exact_at(&mut buffer, offset as u64)?;
-        ensure!(buffer == bytes[offset..offset + length], "{length} bytes at {offset}");
+        ensure!(
+            buffer == bytes[offset..offset + length],
+            "{length} bytes at {offset}"
+        );
     }
     let mut past = [0; 10];
-    ensure!(file.read_at(&mut past, bytes.len() as u64)? == 0, "the end of the file");
+    ensure!(
+        file.read_at(&mut past, bytes.len() as u64)? == 0,
+        "the end of the file"
+    );
     drop(file);
     cluster.finish([mount])
 }
@@ -84,7 +120,12 @@ fn rewrites_and_writes_out_of_order_before_close() -> Result<()> {
     let mut want = files::noise(1, 2 * CHUNK + 1000);
     let mut file = File::create(&path)?;
     file.write_all(&want)?;
-    for (seed, offset, length) in [(2, 10, 50), (3, CHUNK - 7, 20), (4, 2 * CHUNK + 990, 10), (5, 0, 3 * 4096)] {
+    for (seed, offset, length) in [
+        (2, 10, 50),
+        (3, CHUNK - 7, 20),
+        (4, 2 * CHUNK + 990, 10),
+        (5, 0, 3 * 4096),
+    ] {
         let patch = files::noise(seed, length);
         file.write_all_at(&patch, offset as u64)?;
         want[offset..offset + length].copy_from_slice(&patch);

@@ -32,13 +32,19 @@ fn fill(cluster: &Cluster, dir: &str) -> Result<()> {
                 if from >= ENTRIES {
                     return Ok(());
                 }
-                let paths: Vec<String> = (from..from + PORTION).map(|i| format!("{dir}/{}", name(i))).collect();
-                let args = ["mkdir"].into_iter().chain(paths.iter().map(String::as_str));
+                let paths: Vec<String> = (from..from + PORTION)
+                    .map(|i| format!("{dir}/{}", name(i)))
+                    .collect();
+                let args = ["mkdir"]
+                    .into_iter()
+                    .chain(paths.iter().map(String::as_str));
                 cluster.dfsctl_ok(&args.collect::<Vec<_>>())?;
             }
         };
         let fillers: Vec<_> = (0..FILLERS).map(|_| scope.spawn(filler)).collect();
-        fillers.into_iter().try_for_each(|filler| filler.join().expect("filler does not panic"))
+        fillers
+            .into_iter()
+            .try_for_each(|filler| filler.join().expect("filler does not panic"))
     })
 }
 
@@ -63,7 +69,11 @@ fn a_hundred_thousand_entries() -> Result<()> {
     mount.remount()?;
     ensure!(listed(&dir)?.len() == ENTRIES, "after remount");
     let text = cluster.dfsctl_ok(&["ls", "/big"])?;
-    ensure!(text.lines().count() == ENTRIES, "dfsctl ls lists {} lines", text.lines().count());
+    ensure!(
+        text.lines().count() == ENTRIES,
+        "dfsctl ls lists {} lines",
+        text.lines().count()
+    );
     cluster.finish([mount])
 }
 
@@ -91,7 +101,10 @@ fn a_listing_during_changes_shows_every_lasting_entry_once() -> Result<()> {
         });
         let outcome = (0..10).try_for_each(|_| {
             let seen = listed(&dir)?;
-            ensure!((0..5000).all(|i| seen.contains(&i)), "an entry that was there all the time is missing");
+            ensure!(
+                (0..5000).all(|i| seen.contains(&i)),
+                "an entry that was there all the time is missing"
+            );
             Ok(())
         });
         stop.store(1, Ordering::Relaxed);

@@ -28,44 +28,85 @@ use dfs_tests::{
 /// its whole disk instead.
 const SEED: u64 = 232_422;
 /// Kinds of faults of that schedule that are possible whatever state the cluster is in.
-const CERTAIN: [&str; 6] = ["cut", "fill disk", "flip bits of chunks", "kill all", "wipe metadata", "wipe storage"];
+const CERTAIN: [&str; 6] = [
+    "cut",
+    "fill disk",
+    "flip bits of chunks",
+    "kill all",
+    "wipe metadata",
+    "wipe storage",
+];
 
 #[test]
 fn what_was_acknowledged_survives_a_minute_of_chaos() -> Result<()> {
-    let seed = std::env::var("DFS_CHAOS_SEED").ok().map(|seed| seed.parse()).transpose().context("DFS_CHAOS_SEED")?;
+    let seed = std::env::var("DFS_CHAOS_SEED")
+        .ok()
+        .map(|seed| seed.parse())
+        .transpose()
+        .context("DFS_CHAOS_SEED")?;
     let seed = seed.unwrap_or(SEED);
-    let report =
-        survive(seed, 40, None).with_context(|| format!("again: scripts/chaos.sh 1 --seed {seed} --rounds 1"))?;
-    let lacks = CERTAIN.into_iter().find(|kind| seed == SEED && !report.faults.contains_key(*kind));
+    let report = survive(seed, 40, None)
+        .with_context(|| format!("again: scripts/chaos.sh 1 --seed {seed} --rounds 1"))?;
+    let lacks = CERTAIN
+        .into_iter()
+        .find(|kind| seed == SEED && !report.faults.contains_key(*kind));
     ensure!(lacks.is_none(), "there was no fault of the kind {lacks:?}");
     Ok(())
 }
 
 /// The faults of metadata nodes that no seed guarantees, and the kinds that [`CERTAIN`] lacks.
 #[test]
-fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped() -> Result<()> {
-    let others = ["meta-1", "meta-2", "meta-3", "storage-1", "mnt-1"].map(String::from).into();
+fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
+-> Result<()> {
+    let others = ["meta-1", "meta-2", "meta-3", "storage-1", "mnt-1"]
+        .map(String::from)
+        .into();
     let script = [
         (2, Fault::KillAll, 1),
         (7, Fault::FlipLog("meta-2".into()), 1),
         (9, Fault::CutChunks("storage-1".into()), 0),
-        (10, Fault::Cut { host: "storage-2".into(), way: Way::Outward, others }, 3),
+        (
+            10,
+            Fault::Cut {
+                host: "storage-2".into(),
+                way: Way::Outward,
+                others,
+            },
+            3,
+        ),
         (14, Fault::StopLeader, 10),
         (26, Fault::WipeMeta("meta-2".into()), 1),
     ];
     let seconds = Duration::from_secs;
-    let strike = |(at, fault, lasts)| Strike { at: seconds(at), fault, lasts: seconds(lasts), salt: at };
+    let strike = |(at, fault, lasts)| Strike {
+        at: seconds(at),
+        fault,
+        lasts: seconds(lasts),
+        salt: at,
+    };
     survive(SEED, 30, Some(script.map(strike).into())).map(drop)
 }
 
 /// Plays one round of `seconds`, in which no promise may be broken.
 fn survive(seed: u64, seconds: u64, script: Option<Vec<Strike>>) -> Result<Report> {
-    let report = chaos::run(&Settings { seed, rounds: 1, round: Duration::from_secs(seconds), script, verbose: true })?;
+    let report = chaos::run(&Settings {
+        seed,
+        rounds: 1,
+        round: Duration::from_secs(seconds),
+        script,
+        verbose: true,
+    })?;
     println!("{report}");
     ensure!(report.findings.is_empty(), "promises were broken");
     let (in_trees, small) = report.acknowledged;
-    ensure!(report.faults.len() > 3 && in_trees > 0 && small > 20, "too little happened");
-    ensure!(report.histories.0 > 5 && report.histories.1 == 0, "too little was judged");
+    ensure!(
+        report.faults.len() > 3 && in_trees > 0 && small > 20,
+        "too little happened"
+    );
+    ensure!(
+        report.histories.0 > 5 && report.histories.1 == 0,
+        "too little was judged"
+    );
     Ok(report)
 }
 
@@ -84,7 +125,12 @@ fn sides() -> Result<Sides> {
     files::write(&many.join("f"), b"old")?;
     ensure!(fs::read(few.join("f"))? == b"old");
     let leader = cluster.leader()?;
-    Ok(Sides { cluster, few, many, leader })
+    Ok(Sides {
+        cluster,
+        few,
+        many,
+        leader,
+    })
 }
 
 /// Reads `f` repeatedly until told to stop. Sends the start times of the reads that returned the old content.
@@ -98,22 +144,35 @@ fn stale_reads(path: &Path, stop: &AtomicBool, stale: &Sender<Instant>) {
 }
 
 fn write_until_it_works(path: &Path, bytes: &[u8]) -> Result<()> {
-    wait::until("a write on the majority's side", || files::write(path, bytes).is_ok())
+    wait::until("a write on the majority's side", || {
+        files::write(path, bytes).is_ok()
+    })
 }
 
 #[test]
 fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
-    let Sides { mut cluster, few, many, leader } = sides()?;
-    let others: Vec<String> = (1..=3).map(|i| format!("meta-{i}")).filter(|name| *name != leader).collect();
+    let Sides {
+        mut cluster,
+        few,
+        many,
+        leader,
+    } = sides()?;
+    let others: Vec<String> = (1..=3)
+        .map(|i| format!("meta-{i}"))
+        .filter(|name| *name != leader)
+        .collect();
     let majority: Vec<&str> = others.iter().map(String::as_str).chain(["mnt-2"]).collect();
     let mut ways = network::ways(&leader, &majority, Way::Both);
     ways.extend(network::ways("mnt-1", &majority, Way::Both));
 
-    let (stop, path) = (AtomicBool::new(false), few.join("f"));
+    let stop = AtomicBool::new(false);
+    let path = few.join("f");
     let (stale, begun) = mpsc::channel();
     thread::scope(|scope| -> Result<()> {
         let reader = scope.spawn(|| stale_reads(&path, &stop, &stale));
-        let first = begun.recv_timeout(wait::PATIENCE).context("nothing was read before the cut");
+        let first = begun
+            .recv_timeout(wait::PATIENCE)
+            .context("nothing was read before the cut");
         cluster.network()?.cut(&ways)?;
         let written = write_until_it_works(&many.join("f"), b"new");
         let since = Instant::now();
@@ -131,8 +190,12 @@ fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
     ensure!(fs::read(many.join("f"))? == b"new");
 
     cluster.network()?.heal()?;
-    wait::until("the mount works again", || fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new"))?;
-    wait::until("it can write", || files::write(&few.join("g"), b"g").is_ok())?;
+    wait::until("the mount works again", || {
+        fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new")
+    })?;
+    wait::until("it can write", || {
+        files::write(&few.join("g"), b"g").is_ok()
+    })?;
     ensure!(fs::read(many.join("g"))? == b"g");
     cluster.wait_alive(3)?;
     cluster.finish([few, many])
@@ -143,8 +206,16 @@ fn refuses(few: &Mount) -> Result<()> {
     let begun = Instant::now();
     let errors = [
         ("read", fs::read(few.join("f")).map(drop)),
-        ("look for what is not there", fs::metadata(few.join("unknown")).map(drop)),
-        ("list", fs::read_dir(few.path()).and_then(|dir| dir.collect::<std::io::Result<Vec<_>>>()).map(drop)),
+        (
+            "look for what is not there",
+            fs::metadata(few.join("unknown")).map(drop),
+        ),
+        (
+            "list",
+            fs::read_dir(few.path())
+                .and_then(|dir| dir.collect::<std::io::Result<Vec<_>>>())
+                .map(drop),
+        ),
         ("write", files::write(&few.join("h"), b"h")),
         ("mkdir", fs::create_dir(few.join("d"))),
         ("remove", fs::remove_file(few.join("f"))),
@@ -154,18 +225,40 @@ fn refuses(few: &Mount) -> Result<()> {
         let error = result.err().with_context(|| format!("{what}: no error"))?;
         ensure!(error.raw_os_error() == Some(libc::EIO), "{what}: {error}");
     }
-    ensure!(begun.elapsed() < 7 * 4 * Duration::from_secs(6), "{:?}", begun.elapsed());
+    ensure!(
+        begun.elapsed() < 7 * 4 * Duration::from_secs(6),
+        "{:?}",
+        begun.elapsed()
+    );
     Ok(())
 }
 
 #[test]
 fn a_leader_that_hears_nobody_or_is_heard_by_nobody_is_replaced() -> Result<()> {
     for way in [Way::Inward, Way::Outward] {
-        let Sides { mut cluster, few, many, leader } = sides()?;
-        let everybody = ["meta-1", "meta-2", "meta-3", "mnt-1", "mnt-2", "storage-1", "storage-2", "storage-3"];
-        cluster.network()?.cut(&network::ways(&leader, &everybody, way))?;
+        let Sides {
+            mut cluster,
+            few,
+            many,
+            leader,
+        } = sides()?;
+        let everybody = [
+            "meta-1",
+            "meta-2",
+            "meta-3",
+            "mnt-1",
+            "mnt-2",
+            "storage-1",
+            "storage-2",
+            "storage-3",
+        ];
+        cluster
+            .network()?
+            .cut(&network::ways(&leader, &everybody, way))?;
         write_until_it_works(&many.join("f"), b"new").with_context(|| format!("{way:?}"))?;
-        wait::until("the other mount sees it", || fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new"))?;
+        wait::until("the other mount sees it", || {
+            fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new")
+        })?;
         cluster.network()?.heal()?;
         cluster.wait_alive(3)?;
         ensure!(fs::read(few.join("f"))? == b"new" && fs::read(many.join("f"))? == b"new");

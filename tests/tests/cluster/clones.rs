@@ -17,12 +17,28 @@ fn settled(cluster: &Cluster) -> Result<usize> {
     cluster.count_chunk_files()
 }
 
-fn copy_range(from: &File, from_offset: i64, to: &File, to_offset: i64, len: usize) -> Result<usize> {
-    let (mut at_from, mut at_to, mut done) = (from_offset, to_offset, 0);
+fn copy_range(
+    from: &File,
+    from_offset: i64,
+    to: &File,
+    to_offset: i64,
+    len: usize,
+) -> Result<usize> {
+    let mut at_from = from_offset;
+    let mut at_to = to_offset;
+    let mut done = 0;
     while done < len {
         // SAFETY: the descriptors are open, and the offsets outlive the call.
-        let copied =
-            unsafe { libc::copy_file_range(from.as_raw_fd(), &mut at_from, to.as_raw_fd(), &mut at_to, len - done, 0) };
+        let copied = unsafe {
+            libc::copy_file_range(
+                from.as_raw_fd(),
+                &mut at_from,
+                to.as_raw_fd(),
+                &mut at_to,
+                len - done,
+                0,
+            )
+        };
         match usize::try_from(copied).map_err(|_| std::io::Error::last_os_error())? {
             0 => break,
             copied => done += copied,
@@ -46,7 +62,10 @@ fn cp_within_the_mount_moves_no_data() -> Result<()> {
     let content = files::noise(1, 5 * CHUNK + 1234);
     files::write(&mount.join("a"), &content)?;
     let before = settled(&cluster)?;
-    files::sh("cp -a \"$1/a\" \"$1/b\" && cp \"$1/b\" \"$1/c\"", &[mount.path()])?;
+    files::sh(
+        "cp -a \"$1/a\" \"$1/b\" && cp \"$1/b\" \"$1/c\"",
+        &[mount.path()],
+    )?;
     ensure!(fs::read(mount.join("b"))? == content && fs::read(mount.join("c"))? == content);
     ensure!(settled(&cluster)? == before, "a copy stored chunks");
 
@@ -89,8 +108,12 @@ fn ranges_are_copied_at_any_offset() -> Result<()> {
         let to = OpenOptions::new().write(true).open(&path)?;
         let copied = copy_range(&from, at_from, &to, at_to, len)?;
         files::close(to)?;
-        let (at_from, at_to) = (usize::try_from(at_from)?, usize::try_from(at_to)?);
-        ensure!(copied == len.min(source.len() - at_from), "case {number}: {copied} bytes");
+        let at_from = usize::try_from(at_from)?;
+        let at_to = usize::try_from(at_to)?;
+        ensure!(
+            copied == len.min(source.len() - at_from),
+            "case {number}: {copied} bytes"
+        );
         if copied > 0 {
             expected.resize(expected.len().max(at_to + copied), 0);
             expected[at_to..at_to + copied].copy_from_slice(&source[at_from..at_from + copied]);
@@ -116,13 +139,22 @@ fn holes_are_punched_found_and_take_no_space() -> Result<()> {
     ensure!(fs::read(&path)? == expected);
     let file = File::open(&path)?;
     let chunk = CHUNK as i64;
-    ensure!(seek(&file, 0, libc::SEEK_HOLE)? == chunk, "the second chunk is a hole now");
+    ensure!(
+        seek(&file, 0, libc::SEEK_HOLE)? == chunk,
+        "the second chunk is a hole now"
+    );
     ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == 2 * chunk);
     ensure!(seek(&file, 2 * chunk, libc::SEEK_HOLE)? == 4 * chunk);
     ensure!(files::errno(seek(&file, 4 * chunk, libc::SEEK_DATA)) == libc::ENXIO);
-    let refused = files::sh("fallocate --collapse-range --offset 0 --length 4096 \"$1\" 2>&1", &[&path]);
+    let refused = files::sh(
+        "fallocate --collapse-range --offset 0 --length 4096 \"$1\" 2>&1",
+        &[&path],
+    );
     ensure!(refused.is_err(), "{refused:?}");
-    ensure!(fs::read(&path)? == expected, "a refused request changes nothing");
+    ensure!(
+        fs::read(&path)? == expected,
+        "a refused request changes nothing"
+    );
     cluster.finish([mount])
 }
 
@@ -148,7 +180,10 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
     for i in 0..100 {
         files::write(&tree.join(format!("sub/f{i}")), &files::noise(i, 3000))?;
     }
-    files::write(&tree.join("sub/deep/large"), &files::noise(7, 2 * CHUNK + 5))?;
+    files::write(
+        &tree.join("sub/deep/large"),
+        &files::noise(7, 2 * CHUNK + 5),
+    )?;
     files::write(&tree.join("empty"), b"")?;
     files::sh(
         "cd \"$1\" && ln -s sub/f1 link && mkfifo pipe && chmod 640 sub/f3 && touch -d @1234567890 sub/f4 sub",
@@ -157,7 +192,10 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
     let before = settled(&cluster)?;
     let answer = cluster.dfsctl_ok(&["clone", "-r", "/tree", "/copy", "--json"])?;
     let answer: serde_json::Value = serde_json::from_str(&answer)?;
-    ensure!(answer["files"] == 102 && answer["directories"] == 3 && answer["others"] == 2, "{answer}");
+    ensure!(
+        answer["files"] == 102 && answer["directories"] == 3 && answer["others"] == 2,
+        "{answer}"
+    );
     ensure!(answer["copied_bytes"] == 0, "{answer}");
     ensure!(settled(&cluster)? == before, "a clone stored chunks");
     let other = cluster.mount()?;
@@ -165,15 +203,29 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
         "diff -r --no-dereference --exclude pipe \"$1/tree\" \"$1/copy\" && test -p \"$1/copy/pipe\"",
         &[other.path()],
     )?;
-    files::same_attributes(&other.join("tree"), &other.join("copy"), "%P %y %m %U %G %T@ %s\\n", "")?;
+    files::same_attributes(
+        &other.join("tree"),
+        &other.join("copy"),
+        "%P %y %m %U %G %T@ %s\\n",
+        "",
+    )?;
     let again = cluster.dfsctl(&["clone", "-r", "/tree", "/copy/sub/f1"])?;
-    ensure!(again.code == 4 && again.stderr.contains("overwrites nothing"), "{again:?}");
+    ensure!(
+        again.code == 4 && again.stderr.contains("overwrites nothing"),
+        "{again:?}"
+    );
     let inside = cluster.dfsctl(&["clone", "-r", "/tree/sub", "/copy"])?;
-    ensure!(inside.code == 4 && inside.stderr.contains("/copy/sub: it exists"), "what is in the way: {inside:?}");
+    ensure!(
+        inside.code == 4 && inside.stderr.contains("/copy/sub: it exists"),
+        "what is in the way: {inside:?}"
+    );
     let plain = cluster.dfsctl(&["clone", "/tree", "/another"])?;
     ensure!(plain.code == 1 && plain.stderr.contains("-r"), "{plain:?}");
     let inside = cluster.dfsctl_ok(&["clone", "-r", "/tree", "/tree/sub/self", "--json"])?;
     let inside: serde_json::Value = serde_json::from_str(&inside)?;
-    ensure!(inside["files"] == 102, "a tree is not cloned into its own clone: {inside}");
+    ensure!(
+        inside["files"] == 102,
+        "a tree is not cloned into its own clone: {inside}"
+    );
     cluster.finish([mount, other])
 }

@@ -18,7 +18,12 @@ use serde_json::Value;
 
 /// The status that a mount reports.
 fn report(mount: &Mount) -> Result<Value> {
-    let output = cluster::dfsctl(&["mount", "status", "--json", &mount.path().display().to_string()])?;
+    let output = cluster::dfsctl(&[
+        "mount",
+        "status",
+        "--json",
+        &mount.path().display().to_string(),
+    ])?;
     let all: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     Ok(all[0]["report"].clone())
 }
@@ -28,7 +33,11 @@ fn is_leased(mount: &Mount) -> bool {
 }
 
 fn wait_leased(mount: &Mount) -> Result<()> {
-    wait::within("the cluster tells what others change", wait::SEEN_WITHIN, || is_leased(mount))
+    wait::within(
+        "the cluster tells what others change",
+        wait::SEEN_WITHIN,
+        || is_leased(mount),
+    )
 }
 
 /// Number of requests that `work` causes.
@@ -46,7 +55,8 @@ fn list(dir: &Path) -> Result<String> {
 
 /// Two mounts that the cluster notifies of changes, so that they may cache.
 fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     wait_leased(&one)?;
     wait_leased(&other)?;
     Ok((one, other))
@@ -65,19 +75,28 @@ fn a_tree_that_was_seen_is_shown_again_without_a_question() -> Result<()> {
     let first = list(other.path())?;
     // The kernel takes attributes from a listing only if it asked for them, and requests entries again that were
     // invalidated in the meantime. It therefore takes several rounds until everything is cached.
-    wait::within("a tree that the kernel knows is shown without a question", wait::SEEN_WITHIN, || {
-        let mut shown = String::new();
-        let asked = requests(&other, || {
-            shown = list(other.path())?;
-            Ok(())
-        });
-        // Six directories are opened and closed. The 106 entries should cause no requests.
-        shown == first && asked.is_ok_and(|asked| asked < 40)
-    })?;
+    wait::within(
+        "a tree that the kernel knows is shown without a question",
+        wait::SEEN_WITHIN,
+        || {
+            let mut shown = String::new();
+            let asked = requests(&other, || {
+                shown = list(other.path())?;
+                Ok(())
+            });
+            // Six directories are opened and closed. The 106 entries should cause no requests.
+            shown == first && asked.is_ok_and(|asked| asked < 40)
+        },
+    )?;
     let path = other.path().to_str().context("text")?;
-    wait::within("`ls -l` does not ask for the security attributes of each file", wait::SEEN_WITHIN, || {
-        requests(&other, || files::run("ls", &["-lR", path]).map(drop)).is_ok_and(|asked| asked < 40)
-    })?;
+    wait::within(
+        "`ls -l` does not ask for the security attributes of each file",
+        wait::SEEN_WITHIN,
+        || {
+            requests(&other, || files::run("ls", &["-lR", path]).map(drop))
+                .is_ok_and(|asked| asked < 40)
+        },
+    )?;
     cluster.finish([one, other])
 }
 
@@ -87,7 +106,11 @@ fn the_creation_of_a_file_takes_five_requests() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let asked = requests(&mount, || {
-        (0..FILES).try_for_each(|file| Ok(files::close(fs::File::create(mount.join(format!("f{file}")))?)?))
+        (0..FILES).try_for_each(|file| {
+            Ok(files::close(fs::File::create(
+                mount.join(format!("f{file}")),
+            )?)?)
+        })
     })?;
     // The attributes of the directory, and lookup, create, flush and release. The kernel may have to ask again for the
     // attributes of a file that is created while the machine is busy.
@@ -109,27 +132,45 @@ fn what_another_mount_changes_is_seen_although_it_was_kept() -> Result<()> {
         ensure!(is_so(&one.join("d")), "{what} on the mount itself");
         Ok::<_, anyhow::Error>(())
     };
-    seen("five files", &|d| files::names(d).is_ok_and(|names| names.len() == 5))?;
+    seen("five files", &|d| {
+        files::names(d).is_ok_and(|names| names.len() == 5)
+    })?;
     list(other.path())?;
 
     fs::set_permissions(one.join("d/mode"), fs::Permissions::from_mode(0o600))?;
-    seen("a mode", &|d| fs::metadata(d.join("mode")).is_ok_and(|meta| meta.mode() & 0o777 == 0o600))?;
+    seen("a mode", &|d| {
+        fs::metadata(d.join("mode")).is_ok_and(|meta| meta.mode() & 0o777 == 0o600)
+    })?;
     files::write(&one.join("d/size"), b"longer")?;
-    seen("a size", &|d| fs::metadata(d.join("size")).is_ok_and(|meta| meta.len() == 6))?;
+    seen("a size", &|d| {
+        fs::metadata(d.join("size")).is_ok_and(|meta| meta.len() == 6)
+    })?;
     fs::remove_file(one.join("d/gone"))?;
     seen("a removal", &|d| !d.join("gone").exists())?;
     fs::rename(one.join("d/from"), one.join("d/to"))?;
-    seen("a rename", &|d| !d.join("from").exists() && d.join("to").exists())?;
+    seen("a rename", &|d| {
+        !d.join("from").exists() && d.join("to").exists()
+    })?;
     fs::hard_link(one.join("d/linked"), one.join("d/second"))?;
-    seen("a link", &|d| fs::metadata(d.join("linked")).is_ok_and(|meta| meta.nlink() == 2))?;
+    seen("a link", &|d| {
+        fs::metadata(d.join("linked")).is_ok_and(|meta| meta.nlink() == 2)
+    })?;
     fs::remove_file(one.join("d/linked"))?;
-    seen("a link less", &|d| fs::metadata(d.join("second")).is_ok_and(|meta| meta.nlink() == 1))?;
+    seen("a link less", &|d| {
+        fs::metadata(d.join("second")).is_ok_and(|meta| meta.nlink() == 1)
+    })?;
     fs::create_dir(one.join("d/sub"))?;
-    seen("a directory", &|d| fs::metadata(d).is_ok_and(|meta| meta.nlink() == 3))?;
+    seen("a directory", &|d| {
+        fs::metadata(d).is_ok_and(|meta| meta.nlink() == 3)
+    })?;
     fs::rename(one.join("d/sub"), one.join("sub"))?;
-    seen("a directory less", &|d| fs::metadata(d).is_ok_and(|meta| meta.nlink() == 2))?;
+    seen("a directory less", &|d| {
+        fs::metadata(d).is_ok_and(|meta| meta.nlink() == 2)
+    })?;
     // "mode", "size", "to" and "second" are left.
-    seen("the listing", &|d| files::names(d).is_ok_and(|names| names.len() == 4))?;
+    seen("the listing", &|d| {
+        files::names(d).is_ok_and(|names| names.len() == 4)
+    })?;
     cluster.finish([one, other])
 }
 
@@ -155,7 +196,10 @@ fn a_listing_that_was_kept_is_not_shown_when_another_mount_changed_the_directory
                   for line in sys.stdin: print(len(os.listdir(fd)), flush=True)";
     let mut python = Command::new("python3");
     python.args(["-c", script]).arg(other.path());
-    let mut child = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut child = python
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut asking = child.stdin.take().context("piped")?;
     let mut answers = BufReader::new(child.stdout.take().context("piped")?).lines();
     let mut count = || {
@@ -164,7 +208,11 @@ fn a_listing_that_was_kept_is_not_shown_when_another_mount_changed_the_directory
     };
     ensure!(count().as_deref() == Some("20"));
     files::write(&one.join("more"), b"x")?;
-    wait::within("the new name in a listing that stays open", wait::SEEN_WITHIN, || count().as_deref() == Some("21"))?;
+    wait::within(
+        "the new name in a listing that stays open",
+        wait::SEEN_WITHIN,
+        || count().as_deref() == Some("21"),
+    )?;
     drop(asking);
     ensure!(child.wait()?.success());
     cluster.finish([one, other])
@@ -208,17 +256,23 @@ fn a_kept_listing_goes_on_where_it_was_when_another_mount_changes_the_directory(
 fn a_name_that_does_not_exist_is_remembered_until_it_does() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
-    wait::within("a name that does not exist is remembered", wait::SEEN_WITHIN, || {
-        let asked = requests(&other, || {
-            for _ in 0..50 {
-                ensure!(!other.join("later").exists());
-            }
-            Ok(())
-        });
-        asked.is_ok_and(|asked| asked < 10)
-    })?;
+    wait::within(
+        "a name that does not exist is remembered",
+        wait::SEEN_WITHIN,
+        || {
+            let asked = requests(&other, || {
+                for _ in 0..50 {
+                    ensure!(!other.join("later").exists());
+                }
+                Ok(())
+            });
+            asked.is_ok_and(|asked| asked < 10)
+        },
+    )?;
     files::write(&one.join("later"), b"x")?;
-    wait::within("the new name", wait::SEEN_WITHIN, || other.join("later").exists())?;
+    wait::within("the new name", wait::SEEN_WITHIN, || {
+        other.join("later").exists()
+    })?;
     // A mount sees its own changes immediately.
     ensure!(!other.join("mine").exists());
     files::write(&other.join("mine"), b"x")?;
@@ -243,7 +297,10 @@ fn what_a_mount_itself_changes_is_seen_at_once() -> Result<()> {
     let stat = cluster.dfsctl_ok(&["stat", "/f", "--json"])?;
     let stat: Value = serde_json::from_str(&stat)?;
     let mtime_ns = second.mtime() * 1_000_000_000 + second.mtime_nsec();
-    ensure!(stat["mtime_ns"].as_i64() == Some(mtime_ns), "{stat} {mtime_ns}");
+    ensure!(
+        stat["mtime_ns"].as_i64() == Some(mtime_ns),
+        "{stat} {mtime_ns}"
+    );
     fs::hard_link(&path, mount.join("g"))?;
     ensure!(fs::metadata(&path)?.nlink() == 2);
     fs::rename(mount.join("g"), mount.join("h"))?;
@@ -263,7 +320,9 @@ fn without_the_cluster_nothing_old_is_shown() -> Result<()> {
     wait_leased(&mount)?;
     ensure!(fs::metadata(mount.join("f"))?.len() == 1);
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    wait::within("the lease is over", wait::SEEN_WITHIN, || !is_leased(&mount))?;
+    wait::within("the lease is over", wait::SEEN_WITHIN, || {
+        !is_leased(&mount)
+    })?;
     let kept = fs::metadata(mount.join("f"));
     ensure!(files::errno(kept) == libc::EIO, "what may be old was shown");
     ensure!(report(&mount)?["cache"]["lost"]["since_ms"].is_number());
@@ -276,20 +335,31 @@ fn without_the_cluster_nothing_old_is_shown() -> Result<()> {
 #[test]
 fn a_mount_that_was_cut_off_does_not_show_what_it_kept() -> Result<()> {
     let mut cluster = Cluster::builder().machines(2).faults().start()?;
-    let (one, other) = (cluster.mount_with("timeout=8s")?, cluster.mount_with("timeout=8s")?);
+    let one = cluster.mount_with("timeout=8s")?;
+    let other = cluster.mount_with("timeout=8s")?;
     wait_leased(&one)?;
     wait_leased(&other)?;
     files::write(&one.join("f"), b"x")?;
     wait::within("the file", wait::SEEN_WITHIN, || other.join("f").exists())?;
     let hosts: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-    cluster.network()?.cut(&network::ways("mnt-2", &hosts, Way::Both))?;
+    cluster
+        .network()?
+        .cut(&network::ways("mnt-2", &hosts, Way::Both))?;
     files::write(&one.join("f"), b"longer")?;
-    wait::within("the lease is over", wait::SEEN_WITHIN, || !is_leased(&other))?;
-    ensure!(files::errno(fs::metadata(other.join("f"))) == libc::EIO, "what may be old was shown");
+    wait::within("the lease is over", wait::SEEN_WITHIN, || {
+        !is_leased(&other)
+    })?;
+    ensure!(
+        files::errno(fs::metadata(other.join("f"))) == libc::EIO,
+        "what may be old was shown"
+    );
     cluster.network()?.heal()?;
     wait_leased(&other)?;
-    ensure!(fs::metadata(other.join("f"))?.len() == 6, "once it is told again it shows what is");
+    ensure!(
+        fs::metadata(other.join("f"))?.len() == 6,
+        "once it is told again it shows what is"
+    );
     cluster.finish([one, other])
 }
 
@@ -316,8 +386,11 @@ fn a_short_cache_is_kept_short_without_the_cluster_and_none_is_none() -> Result<
     let mount = cluster.mount_with("cache=none")?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(report(&mount)?["cache"] == "brief");
-    let asked =
-        requests(&mount, || (0..20).try_for_each(|_| fs::metadata(mount.join("f")).map(drop)).map_err(Into::into))?;
+    let asked = requests(&mount, || {
+        (0..20)
+            .try_for_each(|_| fs::metadata(mount.join("f")).map(drop))
+            .map_err(Into::into)
+    })?;
     ensure!(asked >= 20, "{asked} requests: something was kept");
     cluster.finish([mount])
 }
@@ -325,8 +398,13 @@ fn a_short_cache_is_kept_short_without_the_cluster_and_none_is_none() -> Result<
 /// Kills a process that is writing a new file. The file disappears without a notification to the kernel, which
 /// therefore has to look up all names again.
 fn kill_writer(left: &Path) -> Result<()> {
-    let mut writer = Command::new("sh").args(["-c", "exec cat /dev/zero > \"$1\"", "sh"]).arg(left).spawn()?;
-    wait::until("it writes", || fs::metadata(left).is_ok_and(|left| left.len() > 1 << 20))?;
+    let mut writer = Command::new("sh")
+        .args(["-c", "exec cat /dev/zero > \"$1\"", "sh"])
+        .arg(left)
+        .spawn()?;
+    wait::until("it writes", || {
+        fs::metadata(left).is_ok_and(|left| left.len() > 1 << 20)
+    })?;
     writer.kill()?;
     writer.wait()?;
     wait::until("its file is gone", || fs::metadata(left).is_err())
@@ -345,7 +423,10 @@ fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
         files::write(&inner.join("kept"), b"in memory")?;
         for round in 0..3 {
             kill_writer(&mount.join(format!("left{round}")))?;
-            ensure!(fs::read(inner.join("kept"))? == b"in memory", "round {round}");
+            ensure!(
+                fs::read(inner.join("kept"))? == b"in memory",
+                "round {round}"
+            );
         }
         // The inner mount must also survive a lookup that fails. The kernel asks when the name expires, after a minute.
         cluster.node("meta-1").signal(libc::SIGSTOP)?;
@@ -353,14 +434,19 @@ fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
         let asked = wait::until("the cluster is asked in vain", is_asked);
         cluster.node("meta-1").signal(libc::SIGCONT)?;
         asked?;
-        wait::until("it is there again", || fs::read(inner.join("kept")).is_ok_and(|kept| kept == b"in memory"))
+        wait::until("it is there again", || {
+            fs::read(inner.join("kept")).is_ok_and(|kept| kept == b"in memory")
+        })
     };
     let looked = look();
     // This fails if the inner mount has disappeared.
     let unmounted = files::run("umount", &[place]);
     looked?;
     unmounted?;
-    ensure!(files::names(&inner)?.is_empty(), "nothing went into the directory below");
+    ensure!(
+        files::names(&inner)?.is_empty(),
+        "nothing went into the directory below"
+    );
     cluster.finish([mount])
 }
 
@@ -373,7 +459,15 @@ fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
     fs::create_dir(&inner)?;
     let script = "mount -t tmpfs tmpfs \"$1\" && echo here > \"$1\"/kept && echo up && read -r _ && cat \"$1\"/kept";
     let mut container = Command::new("unshare")
-        .args(["--mount", "--propagation", "private", "sh", "-c", script, "sh"])
+        .args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            script,
+            "sh",
+        ])
         .arg(&inner)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -382,9 +476,15 @@ fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
     let mut line = String::new();
     said.read_line(&mut line)?;
     ensure!(line == "up\n", "{line}");
-    wait::until("the mount has noticed", || report(&mount).is_ok_and(|report| report["cache"] == "brief"))?;
+    wait::until("the mount has noticed", || {
+        report(&mount).is_ok_and(|report| report["cache"] == "brief")
+    })?;
     kill_writer(&mount.join("left"))?;
-    container.stdin.take().context("piped")?.write_all(b"go on\n")?;
+    container
+        .stdin
+        .take()
+        .context("piped")?
+        .write_all(b"go on\n")?;
     line.clear();
     said.read_line(&mut line)?;
     container.wait()?;

@@ -14,15 +14,22 @@ fn real_tree() -> Result<PathBuf> {
     if let Some(tree) = std::env::var_os("DFS_TEST_TREE") {
         return Ok(tree.into());
     }
-    ["/usr/share/perl", "/usr/share/zoneinfo", "/usr/share/doc", "/etc"]
-        .into_iter()
-        .map(PathBuf::from)
-        .find(|path| path.is_dir() && size_kib(path).is_ok_and(|kib| (1_000..60_000).contains(&kib)))
-        .ok_or_else(|| anyhow::anyhow!("no tree of a good size below /usr/share"))
+    [
+        "/usr/share/perl",
+        "/usr/share/zoneinfo",
+        "/usr/share/doc",
+        "/etc",
+    ]
+    .into_iter()
+    .map(PathBuf::from)
+    .find(|path| path.is_dir() && size_kib(path).is_ok_and(|kib| (1_000..60_000).contains(&kib)))
+    .ok_or_else(|| anyhow::anyhow!("no tree of a good size below /usr/share"))
 }
 
 fn size_kib(path: &Path) -> Result<u64> {
-    Ok(files::sh("du -sk \"$1\" | cut -f1", &[path])?.trim().parse()?)
+    Ok(files::sh("du -sk \"$1\" | cut -f1", &[path])?
+        .trim()
+        .parse()?)
 }
 
 #[test]
@@ -36,7 +43,12 @@ fn a_real_tree_goes_in_and_comes_out() -> Result<()> {
     files::same_tree(&tree, &mount.join("tree"))?;
     // The link count of directories depends on the file system: ext4 stops counting at some point, and overlayfs always
     // reports 1.
-    files::same_attributes(&tree, &mount.join("tree"), "%p %y %m %U %G %T@ %n %l\\n", " d ")?;
+    files::same_attributes(
+        &tree,
+        &mount.join("tree"),
+        "%p %y %m %U %G %T@ %n %l\\n",
+        " d ",
+    )?;
     files::same_attributes(&tree, &mount.join("tree"), "%p %y %m %U %G %T@\\n", "")?;
     fs::remove_dir_all(mount.join("tree"))?;
     ensure!(files::names(mount.path())?.is_empty());

@@ -34,7 +34,9 @@ fn builder() -> Builder {
         ("--trash-retention", "0s"),
     ]
     .into_iter()
-    .fold(Cluster::builder().faults(), |builder, (flag, value)| builder.meta_flag(flag, value))
+    .fold(Cluster::builder().faults(), |builder, (flag, value)| {
+        builder.meta_flag(flag, value)
+    })
 }
 
 /// A cluster with a mount, and the acknowledged files.
@@ -73,7 +75,13 @@ impl Case {
     fn over(mut cluster: Cluster) -> Result<Self> {
         let mount = cluster.mount()?;
         let nodes = alive(&cluster.status()?);
-        Ok(Self { cluster, mount, nodes, stored: Vec::new(), next: 0 })
+        Ok(Self {
+            cluster,
+            mount,
+            nodes,
+            stored: Vec::new(),
+            next: 0,
+        })
     }
 
     /// Writes another file of one chunk.
@@ -118,7 +126,9 @@ impl Case {
 
     /// Runs `crashes` while files are written one after the other. All writes must succeed.
     fn under_load(&mut self, crashes: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-        let (stop, first, nodes) = (AtomicBool::new(false), self.next, self.nodes);
+        let stop = AtomicBool::new(false);
+        let first = self.next;
+        let nodes = self.nodes;
         let Self { cluster, mount, .. } = self;
         let (crashed, next) = thread::scope(|scope| {
             let writer = scope.spawn(|| -> Result<u64> {
@@ -141,7 +151,12 @@ impl Case {
 
     /// Writes another file while `slow` is frozen, and resumes `slow` once the file is written, or after `limit`. The
     /// write may fail if all `armed` nodes died in the meantime.
-    fn write_beside_a_slow_node(&mut self, slow: &str, limit: Duration, armed: [&str; 2]) -> Result<()> {
+    fn write_beside_a_slow_node(
+        &mut self,
+        slow: &str,
+        limit: Duration,
+        armed: [&str; 2],
+    ) -> Result<()> {
         let number = self.next;
         self.next += 1;
         let Self { cluster, mount, .. } = self;
@@ -157,7 +172,10 @@ impl Case {
         let is_acknowledged = written.is_ok();
         if is_acknowledged {
             self.stored.push(number);
-        } else if !armed.into_iter().all(|node| self.cluster.node(node).ended().is_some()) {
+        } else if !armed
+            .into_iter()
+            .all(|node| self.cluster.node(node).ended().is_some())
+        {
             written?;
         }
         Ok(())
@@ -175,7 +193,11 @@ impl Case {
         self.mount.remount()?;
         for number in &self.stored {
             let got = fs::read(self.mount.join(name(*number))).with_context(|| name(*number))?;
-            ensure!(files::sha256_of(&got) == files::sha256_of(&content(*number)), "{} differs", name(*number));
+            ensure!(
+                files::sha256_of(&got) == files::sha256_of(&content(*number)),
+                "{} differs",
+                name(*number)
+            );
         }
         self.cluster.wait_healthy()?;
         self.until_tidy()?;
@@ -188,7 +210,11 @@ impl Case {
         let mut found = 0;
         let tidy = wait::until("nothing is left over on the disks", || {
             found = chunk_files(&self.cluster).unwrap_or(0);
-            found == wanted && self.cluster.status().is_ok_and(|status| holds_nothing(&status))
+            found == wanted
+                && self
+                    .cluster
+                    .status()
+                    .is_ok_and(|status| holds_nothing(&status))
         });
         tidy.with_context(|| format!("{found} chunk files and leftovers, wanted {wanted}"))
     }

@@ -20,7 +20,9 @@ struct Dev {
 
 impl Dev {
     fn new() -> Result<Self> {
-        Ok(Self { dir: tempfile::Builder::new().prefix("dfs-dev-").tempdir()? })
+        Ok(Self {
+            dir: tempfile::Builder::new().prefix("dfs-dev-").tempdir()?,
+        })
     }
 
     fn root(&self) -> PathBuf {
@@ -34,7 +36,10 @@ impl Dev {
     /// Runs `dfsctl dev VERB --dir DIR ARGS`.
     fn run(&self, verb: &str, args: &[&str]) -> Result<Output> {
         let root = self.root().display().to_string();
-        cluster::run(&bins::path("dfsctl")?, &[&["dev", verb, "--dir", &root], args].concat())
+        cluster::run(
+            &bins::path("dfsctl")?,
+            &[&["dev", verb, "--dir", &root], args].concat(),
+        )
     }
 
     fn ok(&self, verb: &str, args: &[&str]) -> Result<String> {
@@ -44,33 +49,55 @@ impl Dev {
     }
 
     fn up(&self, metas: usize, storages: usize) -> Result<String> {
-        let (mount, m, s) = (self.mount().display().to_string(), metas.to_string(), storages.to_string());
+        let mount = self.mount().display().to_string();
+        let m = metas.to_string();
+        let s = storages.to_string();
         self.ok("up", &["-m", &m, "-s", &s, "--mount", &mount])
     }
 
     fn pids(&self) -> Vec<(String, u32)> {
-        let files = fs::read_dir(self.root().join("run")).into_iter().flatten().flatten();
+        let files = fs::read_dir(self.root().join("run"))
+            .into_iter()
+            .flatten()
+            .flatten();
         files
             .filter_map(|file| {
                 let name = file.file_name().to_str()?.strip_suffix(".pid")?.to_owned();
-                Some((name, fs::read_to_string(file.path()).ok()?.trim().parse().ok()?))
+                Some((
+                    name,
+                    fs::read_to_string(file.path()).ok()?.trim().parse().ok()?,
+                ))
             })
             .filter(|(_, pid)| is_alive(*pid))
             .collect()
     }
 
     fn pid(&self, name: &str) -> Option<u32> {
-        self.pids().into_iter().find(|(known, _)| known == name).map(|(_, pid)| pid)
+        self.pids()
+            .into_iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, pid)| pid)
     }
 
     /// Runs a shell script with the environment of a user who has sourced `DIR/env`.
     fn with_env(&self, script: &str) -> Result<String> {
         let text = format!(". \"$1\"/env && {script}");
         let path = std::env::var("PATH").unwrap_or_default();
-        let programs = bins::path("dfsctl")?.parent().context("directory")?.display().to_string();
+        let programs = bins::path("dfsctl")?
+            .parent()
+            .context("directory")?
+            .display()
+            .to_string();
         files::run(
             "env",
-            &[&format!("PATH={programs}:{path}"), "sh", "-c", &text, "sh", &self.root().display().to_string()],
+            &[
+                &format!("PATH={programs}:{path}"),
+                "sh",
+                "-c",
+                &text,
+                "sh",
+                &self.root().display().to_string(),
+            ],
         )
     }
 }
@@ -89,11 +116,16 @@ impl Drop for Dev {
 fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The state follows the name, which is in parentheses. Z means that the process has ended.
-    stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
+    stat.rsplit(") ")
+        .next()
+        .is_some_and(|rest| !rest.is_empty() && !rest.starts_with('Z'))
 }
 
 fn no_errors(dir: &Path) -> Result<()> {
-    let expected = logs::Expectations { warnings: true, lines: Vec::new() };
+    let expected = logs::Expectations {
+        warnings: true,
+        lines: Vec::new(),
+    };
     for entry in fs::read_dir(dir.join("log"))? {
         let path = entry?.path();
         let lines = logs::unexpected(&path, &expected);
@@ -106,18 +138,29 @@ fn no_errors(dir: &Path) -> Result<()> {
 fn up_use_down_up() -> Result<()> {
     let dev = Dev::new()?;
     let said = dev.up(3, 4)?;
-    ensure!(said.contains(&dev.mount().display().to_string()), "prints what to do next: {said}");
+    ensure!(
+        said.contains(&dev.mount().display().to_string()),
+        "prints what to do next: {said}"
+    );
     ensure!(dev.pids().len() == 8, "{:?}", dev.pids());
     let bytes = files::noise(1, 5_000_000);
     files::write(&dev.mount().join("f"), &bytes)?;
-    ensure!(dev.with_env("dfsctl wait healthy --timeout 20s >/dev/null && dfsctl status --json")?.contains("healthy"));
+    ensure!(
+        dev.with_env("dfsctl wait healthy --timeout 20s >/dev/null && dfsctl status --json")?
+            .contains("healthy")
+    );
     ensure!(dev.ok("status", &[])?.contains("storage-4"));
-    dev.up(3, 4).context("a second `up` finds everything in order")?;
+    dev.up(3, 4)
+        .context("a second `up` finds everything in order")?;
     dev.ok("down", &[])?;
     ensure!(dev.pids().is_empty() && !mount::is_mounted(&dev.mount()));
-    dev.ok("down", &[]).context("a second `down` has nothing to do")?;
+    dev.ok("down", &[])
+        .context("a second `down` has nothing to do")?;
     dev.up(3, 4)?;
-    ensure!(fs::read(dev.mount().join("f"))? == bytes, "data outlives down and up");
+    ensure!(
+        fs::read(dev.mount().join("f"))? == bytes,
+        "data outlives down and up"
+    );
     dev.ok("down", &[])?;
     no_errors(&dev.root())
 }
@@ -127,22 +170,34 @@ fn kill_stop_and_start_by_name() -> Result<()> {
     let dev = Dev::new()?;
     dev.up(1, 3)?;
     files::write(&dev.mount().join("f"), b"x")?;
-    for (verb, name) in
-        [("kill", "storage-2"), ("stop", "storage-3"), ("kill", "meta-1"), ("stop", "mount"), ("kill", "mount")]
-    {
+    for (verb, name) in [
+        ("kill", "storage-2"),
+        ("stop", "storage-3"),
+        ("kill", "meta-1"),
+        ("stop", "mount"),
+        ("kill", "mount"),
+    ] {
         dev.ok(verb, &[name])?;
         wait::until("it is gone", || dev.pid(name).is_none())?;
         dev.ok("start", &[name])?;
         ensure!(dev.pid(name).is_some(), "{verb} {name}, start {name}");
     }
-    wait::until("the mount answers", || fs::read(dev.mount().join("f")).is_ok_and(|bytes| bytes == b"x"))?;
-    ensure!(dev.run("kill", &["storage-9"])?.code != 0, "there is no storage-9");
+    wait::until("the mount answers", || {
+        fs::read(dev.mount().join("f")).is_ok_and(|bytes| bytes == b"x")
+    })?;
+    ensure!(
+        dev.run("kill", &["storage-9"])?.code != 0,
+        "there is no storage-9"
+    );
     dev.ok("pause", &["mount"])?;
     dev.ok("start", &["mount"])?;
     ensure!(fs::read(dev.mount().join("f"))? == b"x");
     dev.ok("pause", &["mount"])?;
     dev.ok("down", &[])?;
-    ensure!(dev.pids().is_empty() && !mount::is_mounted(&dev.mount()), "what was paused is left");
+    ensure!(
+        dev.pids().is_empty() && !mount::is_mounted(&dev.mount()),
+        "what was paused is left"
+    );
     no_errors(&dev.root())
 }
 
@@ -168,13 +223,17 @@ fn up_keeps_what_was_stored_although_the_first_up_was_killed() -> Result<()> {
 
 #[test]
 fn up_leaves_the_mount_of_another_cluster() -> Result<()> {
-    let (first, second) = (Dev::new()?, Dev::new()?);
+    let first = Dev::new()?;
+    let second = Dev::new()?;
     first.up(1, 3)?;
     // The process of a mount may know its mount point by another path.
     let place = first.dir.path().join("place");
     std::os::unix::fs::symlink("mnt", &place)?;
     let refused = second.run("up", &["--mount", &place.display().to_string()])?;
-    ensure!(refused.code != 0 && refused.stderr.contains("another cluster is mounted"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("another cluster is mounted"),
+        "{refused:?}"
+    );
     files::write(&first.mount().join("f"), b"x")?;
     first.ok("down", &[])?;
     no_errors(&first.root())
@@ -189,7 +248,8 @@ fn up_after_everything_was_killed() -> Result<()> {
     // A mount has two processes. After the death of the supervisor, the serving process is listed.
     wait::until("all are gone", || {
         let pids = dev.pids();
-        pids.iter().for_each(|(_, pid)| _ = dfs_tests::process::send(*pid, libc::SIGKILL));
+        pids.iter()
+            .for_each(|(_, pid)| _ = dfs_tests::process::send(*pid, libc::SIGKILL));
         pids.is_empty()
     })?;
     dev.up(3, 3)?;

@@ -16,7 +16,10 @@ fn json(output: &Output) -> Result<Value> {
 
 fn expect(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
-    ensure!(output.code == code, "dfsctl {args:?}: want code {code}: {output:?}");
+    ensure!(
+        output.code == code,
+        "dfsctl {args:?}: want code {code}: {output:?}"
+    );
     Ok(output)
 }
 
@@ -24,20 +27,43 @@ fn expect(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
 fn upload_list_download_delete() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let dir = cluster.scratch()?;
-    for (i, size) in [0, 1, CHUNK, CHUNK + 1, 3 * CHUNK + 5].into_iter().enumerate() {
-        let (source, back) = (dir.join("in"), dir.join(format!("out-{i}")));
+    for (i, size) in [0, 1, CHUNK, CHUNK + 1, 3 * CHUNK + 5]
+        .into_iter()
+        .enumerate()
+    {
+        let source = dir.join("in");
+        let back = dir.join(format!("out-{i}"));
         files::write(&source, &files::noise(i as u64, size))?;
         let name = format!("/data/file {i}");
-        cluster.dfsctl_ok(&["upload", "--file", &source.display().to_string(), "--name", &name])?;
-        cluster.dfsctl_ok(&["download", "--name", &name, "--out", &back.display().to_string()])?;
+        cluster.dfsctl_ok(&[
+            "upload",
+            "--file",
+            &source.display().to_string(),
+            "--name",
+            &name,
+        ])?;
+        cluster.dfsctl_ok(&[
+            "download",
+            "--name",
+            &name,
+            "--out",
+            &back.display().to_string(),
+        ])?;
         ensure!(fs::read(&back)? == fs::read(&source)?, "{size} bytes");
     }
     let all = cluster.dfsctl_ok(&["list"])?;
     let some = cluster.dfsctl_ok(&["list", "--prefix", "/data/file 3"])?;
     ensure!(all.contains("file 0") && all.contains("file 4"), "{all}");
-    ensure!(some.contains("file 3") && !some.contains("file 4"), "{some}");
+    ensure!(
+        some.contains("file 3") && !some.contains("file 4"),
+        "{some}"
+    );
     expect(&cluster, 0, &["delete", "--name", "/data/file 3"])?;
-    expect(&cluster, 3, &["download", "--name", "/data/file 3", "--out", "/dev/null"])?;
+    expect(
+        &cluster,
+        3,
+        &["download", "--name", "/data/file 3", "--out", "/dev/null"],
+    )?;
     expect(&cluster, 3, &["delete", "--name", "/data/file 3"])?;
     cluster.finish([])
 }
@@ -48,20 +74,44 @@ fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
     let dir = cluster.scratch()?;
     let bytes = files::noise(1, CHUNK + 9);
     files::write(&dir.join("in"), &bytes)?;
-    expect(&cluster, 0, &["upload", "--name", "/f", "--file", &dir.join("in").display().to_string()])?;
+    expect(
+        &cluster,
+        0,
+        &[
+            "upload",
+            "--name",
+            "/f",
+            "--file",
+            &dir.join("in").display().to_string(),
+        ],
+    )?;
 
     files::write(&dir.join("real"), b"old")?;
     files::write(&dir.join("link.tmp"), b"kept")?;
     std::os::unix::fs::symlink("real", dir.join("link"))?;
     let to = |name: &str| dir.join(name).display().to_string();
-    expect(&cluster, 0, &["download", "--name", "/f", "--out", &to("link")])?;
-    ensure!(fs::read_link(dir.join("link"))?.to_str() == Some("real") && fs::read(dir.join("real"))? == bytes);
+    expect(
+        &cluster,
+        0,
+        &["download", "--name", "/f", "--out", &to("link")],
+    )?;
+    ensure!(
+        fs::read_link(dir.join("link"))?.to_str() == Some("real")
+            && fs::read(dir.join("real"))? == bytes
+    );
     ensure!(fs::read(dir.join("link.tmp"))? == b"kept");
     let refused = expect(&cluster, 1, &["download", "--name", "/f", "--out", &to("")])?;
     ensure!(refused.stderr.contains("is a directory"), "{refused:?}");
-    expect(&cluster, 0, &["download", "--name", "/f", "--out", "/dev/null"])?;
+    expect(
+        &cluster,
+        0,
+        &["download", "--name", "/f", "--out", "/dev/null"],
+    )?;
     expect(&cluster, 0, &["meta", "backup", "/dev/null"])?;
-    ensure!(fs::metadata("/dev/null")?.file_type().is_char_device(), "it was replaced by a file");
+    ensure!(
+        fs::metadata("/dev/null")?.file_type().is_char_device(),
+        "it was replaced by a file"
+    );
     expect(&cluster, 0, &["meta", "backup", &to("link")])?;
     ensure!(fs::read_link(dir.join("link"))?.to_str() == Some("real"));
     expect(&cluster, 0, &["meta", "backup", "--verify", &to("real")])?;
@@ -72,23 +122,36 @@ fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
 #[test]
 fn a_download_that_loses_its_terminal_leaves_nothing() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let (source, dir) = (cluster.scratch()?.join("in"), cluster.scratch()?.join("downloads"));
+    let source = cluster.scratch()?.join("in");
+    let dir = cluster.scratch()?.join("downloads");
     files::write(&source, &files::noise(1, CHUNK))?;
     fs::create_dir(&dir)?;
-    cluster.dfsctl_ok(&["upload", "--file", &source.display().to_string(), "--name", "/f"])?;
+    cluster.dfsctl_ok(&[
+        "upload",
+        "--file",
+        &source.display().to_string(),
+        "--name",
+        "/f",
+    ])?;
     // The download waits for the bytes until the signal arrives.
     for name in ["storage-1", "storage-2", "storage-3"] {
         cluster.node(name).signal(libc::SIGSTOP)?;
     }
-    let (meta, out) = (cluster.meta_addresses(), dir.join("out").display().to_string());
+    let meta = cluster.meta_addresses();
+    let out = dir.join("out").display().to_string();
     let mut download = process::command(&bins::path("dfsctl")?)
         .args(["--meta", &meta, "download", "--name", "/f", "--out", &out])
         .stderr(Stdio::null())
         .spawn()?;
-    wait::until("it has begun", || fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()))?;
+    wait::until("it has begun", || {
+        fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some())
+    })?;
     process::send(download.id(), libc::SIGHUP)?;
     let status = download.wait()?;
-    ensure!(status.code() == Some(1) && fs::read_dir(&dir)?.next().is_none(), "{status}, and a file is left");
+    ensure!(
+        status.code() == Some(1) && fs::read_dir(&dir)?.next().is_none(),
+        "{status}, and a file is left"
+    );
     for name in ["storage-1", "storage-2", "storage-3"] {
         cluster.node(name).signal(libc::SIGCONT)?;
     }
@@ -102,10 +165,22 @@ fn what_dfsctl_uploads_the_mount_reads_and_the_other_way_round() -> Result<()> {
     let dir = cluster.scratch()?;
     let bytes = files::noise(1, CHUNK + 999);
     files::write(&dir.join("in"), &bytes)?;
-    cluster.dfsctl_ok(&["upload", "--file", &dir.join("in").display().to_string(), "--name", "/up"])?;
+    cluster.dfsctl_ok(&[
+        "upload",
+        "--file",
+        &dir.join("in").display().to_string(),
+        "--name",
+        "/up",
+    ])?;
     ensure!(fs::read(mount.join("up"))? == bytes);
     files::write(&mount.join("down"), &bytes)?;
-    cluster.dfsctl_ok(&["download", "--name", "/down", "--out", &dir.join("out").display().to_string()])?;
+    cluster.dfsctl_ok(&[
+        "download",
+        "--name",
+        "/down",
+        "--out",
+        &dir.join("out").display().to_string(),
+    ])?;
     ensure!(fs::read(dir.join("out"))? == bytes);
     ensure!(cluster.dfsctl_ok(&["cat", "/down"])?.len() >= bytes.len() / 2);
     cluster.finish([mount])
@@ -117,9 +192,12 @@ fn a_resumed_upload_completes() -> Result<()> {
     let dir = cluster.scratch()?;
     let source = dir.join("big");
     let want = files::write_noise(&source, 5, 60 * CHUNK as u64)?;
-    let (file, manifests) = (source.display().to_string(), dir.join("manifests").display().to_string());
+    let file = source.display().to_string();
+    let manifests = dir.join("manifests").display().to_string();
     let meta = cluster.meta_addresses();
-    let args = ["--meta", &meta, "upload", "--file", &file, "--name", "/big", "--resume"];
+    let args = [
+        "--meta", &meta, "upload", "--file", &file, "--name", "/big", "--resume",
+    ];
     let program = dfs_tests::bins::path("dfsctl")?;
     let mut first = dfs_tests::process::command(&program)
         .args(args)
@@ -131,16 +209,31 @@ fn a_resumed_upload_completes() -> Result<()> {
     dfs_tests::wait::until("a part is stored", || {
         let stored = cluster.status().is_ok_and(|status| {
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-            nodes.iter().any(|node| node["used_bytes"].as_u64().unwrap_or(0) > 10 * CHUNK as u64)
+            nodes
+                .iter()
+                .any(|node| node["used_bytes"].as_u64().unwrap_or(0) > 10 * CHUNK as u64)
         });
         stored || first.try_wait().is_ok_and(|status| status.is_some())
     })?;
     let _ = first.kill();
     first.wait()?;
-    let second = dfs_tests::process::command(&program).args(args).env("DFS_MANIFEST_DIR", &manifests).output()?;
-    ensure!(second.status.success(), "{}", String::from_utf8_lossy(&second.stderr));
+    let second = dfs_tests::process::command(&program)
+        .args(args)
+        .env("DFS_MANIFEST_DIR", &manifests)
+        .output()?;
+    ensure!(
+        second.status.success(),
+        "{}",
+        String::from_utf8_lossy(&second.stderr)
+    );
     let out = dir.join("out");
-    cluster.dfsctl_ok(&["download", "--name", "/big", "--out", &out.display().to_string()])?;
+    cluster.dfsctl_ok(&[
+        "download",
+        "--name",
+        "/big",
+        "--out",
+        &out.display().to_string(),
+    ])?;
     ensure!(files::sha256(&out)? == want);
     cluster.finish([])
 }
@@ -159,7 +252,11 @@ fn verbs_of_the_tree() -> Result<()> {
     expect(&cluster, 3, &["cat", "/d/f"])?;
     std::os::unix::fs::symlink("d", mount.join("link"))?;
     files::write(&mount.join("h"), b"kept")?;
-    for (destination, why) in [("/d/g/", "not a directory"), ("/link", "symbolic link"), ("/link/", "symbolic link")] {
+    for (destination, why) in [
+        ("/d/g/", "not a directory"),
+        ("/link", "symbolic link"),
+        ("/link/", "symbolic link"),
+    ] {
         let refused = expect(&cluster, 1, &["mv", "/h", destination])?;
         ensure!(refused.stderr.contains(why), "{destination}: {refused:?}");
     }
@@ -169,7 +266,10 @@ fn verbs_of_the_tree() -> Result<()> {
     cluster.dfsctl_ok(&["rm", "/link"])?;
     expect(&cluster, 4, &["mkdir", "/d"])?;
     let refused = expect(&cluster, 1, &["rm", "/d"])?;
-    ensure!(refused.stderr.contains("rm -r"), "what to do next: {refused:?}");
+    ensure!(
+        refused.stderr.contains("rm -r"),
+        "what to do next: {refused:?}"
+    );
     fs::create_dir_all(mount.join("full/d/x"))?;
     let refused = expect(&cluster, 1, &["mv", "/d", "/full"])?;
     ensure!(
@@ -179,16 +279,33 @@ fn verbs_of_the_tree() -> Result<()> {
     fs::remove_dir_all(mount.join("full"))?;
     // For local files, no dfsctl verb can help, so there must be no hint.
     let scratch = cluster.scratch()?.display().to_string();
-    for args in
-        [&["upload", "--file", &scratch, "--name", "/x"][..], &["download", "--name", "/d/g", "--out", &scratch]]
-    {
+    for args in [
+        &["upload", "--file", &scratch, "--name", "/x"][..],
+        &["download", "--name", "/d/g", "--out", &scratch],
+    ] {
         let refused = expect(&cluster, 1, args)?;
-        ensure!(refused.stderr.contains(&scratch) && !refused.stderr.contains("hint"), "{args:?}: {refused:?}");
+        ensure!(
+            refused.stderr.contains(&scratch) && !refused.stderr.contains("hint"),
+            "{args:?}: {refused:?}"
+        );
     }
-    let endless = expect(&cluster, 2, &["upload", "--file", "/proc/version", "--name", "/pv"])?;
-    ensure!(endless.stderr.contains("/proc/version says that it has 0 bytes"), "{endless:?}");
+    let endless = expect(
+        &cluster,
+        2,
+        &["upload", "--file", "/proc/version", "--name", "/pv"],
+    )?;
+    ensure!(
+        endless
+            .stderr
+            .contains("/proc/version says that it has 0 bytes"),
+        "{endless:?}"
+    );
     expect(&cluster, 3, &["stat", "/pv"])?;
-    let dots = expect(&cluster, 2, &["upload", "--file", "/etc/hostname", "--name", "/a/../b"])?;
+    let dots = expect(
+        &cluster,
+        2,
+        &["upload", "--file", "/etc/hostname", "--name", "/a/../b"],
+    )?;
     ensure!(dots.stderr.contains("`..` is not resolved"), "{dots:?}");
     cluster.dfsctl_ok(&["rm", "-r", "/d"])?;
     expect(&cluster, 3, &["ls", "/d"])?;
@@ -206,27 +323,50 @@ fn status_tells_who_leads_and_how_chunks_are() -> Result<()> {
     ensure!(status["healthy"] == true, "{status}");
     let leader = status["meta"]["leader"].as_str().context("leader")?;
     ensure!(["meta-1", "meta-2", "meta-3"].contains(&leader), "{leader}");
-    ensure!(status["meta"]["members"].as_array().is_some_and(|members| members.len() == 3), "{status}");
+    ensure!(
+        status["meta"]["members"]
+            .as_array()
+            .is_some_and(|members| members.len() == 3),
+        "{status}"
+    );
     let nodes = status["nodes"].as_array().context("nodes")?;
     ensure!(nodes.len() == 4, "{status}");
     for node in nodes {
-        ensure!(node["name"].as_str().is_some_and(|name| name.starts_with("storage-")), "{node}");
+        ensure!(
+            node["name"]
+                .as_str()
+                .is_some_and(|name| name.starts_with("storage-")),
+            "{node}"
+        );
         ensure!(node["state"] == "alive", "{node}");
-        ensure!(node["used_bytes"].is_u64() && node["capacity_bytes"].as_u64() > Some(0), "{node}");
+        ensure!(
+            node["used_bytes"].is_u64() && node["capacity_bytes"].as_u64() > Some(0),
+            "{node}"
+        );
     }
     let storage = nodes[0]["address"].as_str().context("an address")?;
     let wrong = cluster::dfsctl(&["--meta", storage, "--deadline", "5s", "status"])?;
-    ensure!(wrong.code != 0 && wrong.stderr.contains("names metadata nodes (port 4001)"), "{wrong:?}");
+    ensure!(
+        wrong.code != 0 && wrong.stderr.contains("names metadata nodes (port 4001)"),
+        "{wrong:?}"
+    );
     let chunks = &status["chunks"];
     ensure!(chunks["total"] == 3 && chunks["full"] == 3, "{chunks}");
     for zero in ["under_replicated", "endangered", "missing"] {
         ensure!(chunks[zero] == 0, "{chunks}");
     }
     for verb in ["nodes", "df", "status"] {
-        ensure!(!cluster.dfsctl_ok(&[verb])?.is_empty(), "{verb} prints nothing");
+        ensure!(
+            !cluster.dfsctl_ok(&[verb])?.is_empty(),
+            "{verb} prints nothing"
+        );
         json(&expect(&cluster, 0, &[verb, "--json"])?)?;
     }
-    for args in [&["ls", "/", "--json"][..], &["list", "--json"], &["stat", "/f", "--json"]] {
+    for args in [
+        &["ls", "/", "--json"][..],
+        &["list", "--json"],
+        &["stat", "/f", "--json"],
+    ] {
         let value = json(&expect(&cluster, 0, args)?)?;
         ensure!(value.to_string().contains('f'), "{args:?}: {value}");
     }
@@ -235,20 +375,28 @@ fn status_tells_who_leads_and_how_chunks_are() -> Result<()> {
 
 #[test]
 fn a_copy_that_is_on_its_way_does_not_make_a_cluster_ill() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().meta_flag("--suspect", "60s").meta_flag("--dead", "120s").start()?;
+    let mut cluster = Cluster::builder()
+        .faults()
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s")
+        .start()?;
     let mount = cluster.mount()?;
     let mut written = 0;
     // On a busy machine, some of these files may be several seconds old before the status is known.
-    wait::until("a new chunk lacks a copy, and the cluster is healthy", || {
-        let _ = cluster.node("storage-3").signal(libc::SIGSTOP);
-        written += 1;
-        let stored = files::write(&mount.join(format!("{written}")), b"x");
-        let status = cluster.status();
-        let _ = cluster.node("storage-3").signal(libc::SIGCONT);
-        let lacks =
-            |status: &Value| status["healthy"] == true && status["chunks"]["under_replicated"].as_u64() > Some(0);
-        stored.is_ok() && status.is_ok_and(|status| lacks(&status))
-    })?;
+    wait::until(
+        "a new chunk lacks a copy, and the cluster is healthy",
+        || {
+            let _ = cluster.node("storage-3").signal(libc::SIGSTOP);
+            written += 1;
+            let stored = files::write(&mount.join(format!("{written}")), b"x");
+            let status = cluster.status();
+            let _ = cluster.node("storage-3").signal(libc::SIGCONT);
+            let lacks = |status: &Value| {
+                status["healthy"] == true && status["chunks"]["under_replicated"].as_u64() > Some(0)
+            };
+            stored.is_ok() && status.is_ok_and(|status| lacks(&status))
+        },
+    )?;
     expect(&cluster, 0, &["wait", "healthy", "--timeout", "10m"])?;
     cluster.wait_healthy()?;
     cluster.finish([mount])
@@ -262,7 +410,9 @@ fn wait_healthy_gives_up_in_time() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.kill("storage-1")?;
     dfs_tests::wait::until("a copy is missed", || {
-        cluster.status().is_ok_and(|status| status["chunks"]["under_replicated"] == 1)
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["under_replicated"] == 1)
     })?;
     expect(&cluster, 5, &["wait", "healthy", "--timeout", "10s"])?;
     expect(&cluster, 5, &["status", "--json"])?;
@@ -274,14 +424,23 @@ fn wait_healthy_gives_up_in_time() -> Result<()> {
 #[test]
 fn mistakes_have_their_own_exit_code_and_say_what_to_do() -> Result<()> {
     ensure!(cluster::dfsctl(&["--help"])?.code == 0);
-    for args in
-        [&["no-such-verb"][..], &["upload"], &["wait", "healthy", "--timeout", "soon"], &["ls", "--no-such-flag"]]
-    {
+    for args in [
+        &["no-such-verb"][..],
+        &["upload"],
+        &["wait", "healthy", "--timeout", "soon"],
+        &["ls", "--no-such-flag"],
+    ] {
         let output = cluster::dfsctl(args)?;
-        ensure!(output.code == 2 && !output.stderr.is_empty(), "{args:?}: {output:?}");
+        ensure!(
+            output.code == 2 && !output.stderr.is_empty(),
+            "{args:?}: {output:?}"
+        );
     }
     // No process listens on this port.
     let lost = cluster::dfsctl(&["--meta", "127.0.0.1:9", "--deadline", "2s", "status"])?;
-    ensure!(lost.code == 6 && lost.stderr.contains("127.0.0.1:9"), "{lost:?}");
+    ensure!(
+        lost.code == 6 && lost.stderr.contains("127.0.0.1:9"),
+        "{lost:?}"
+    );
     Ok(())
 }

@@ -29,17 +29,24 @@ struct Loop {
 
 impl Loop {
     fn make(dir: &Path, name: &str, size: &str) -> Result<Self> {
-        let (at, image) = (dir.join(name), dir.join(format!("{name}.img")));
+        let at = dir.join(name);
+        let image = dir.join(format!("{name}.img"));
         fs::create_dir_all(&at)?;
         files::run("truncate", &["-s", size, &image.display().to_string()])?;
-        files::run("mkfs.ext4", &["-q", "-F", "-m", "0", &image.display().to_string()])?;
+        files::run(
+            "mkfs.ext4",
+            &["-q", "-F", "-m", "0", &image.display().to_string()],
+        )?;
         let disk = Self { at, image };
         disk.mount()?;
         Ok(disk)
     }
 
     fn mount(&self) -> Result<()> {
-        files::sh("mount -o loop,errors=remount-ro \"$1\" \"$2\"", &[&self.image, &self.at])?;
+        files::sh(
+            "mount -o loop,errors=remount-ro \"$1\" \"$2\"",
+            &[&self.image, &self.at],
+        )?;
         Ok(())
     }
 
@@ -58,16 +65,27 @@ impl Loop {
     /// Makes directories unreadable, as bad sectors do. Their paths are relative to the root of the file system.
     fn damage(&self, dirs: &[PathBuf]) -> Result<()> {
         // The file system shall only report the damage. It must be in the image in full, and read from there again.
-        files::sh("mount -o remount,errors=continue \"$1\" && fsfreeze --freeze \"$1\"", &[&self.at])?;
+        files::sh(
+            "mount -o remount,errors=continue \"$1\" && fsfreeze --freeze \"$1\"",
+            &[&self.at],
+        )?;
         let damaged = dirs.iter().try_for_each(|dir| {
             let script = "debugfs -R \"blocks /$2\" \"$1\" 2>/dev/null && stat -f -c %S \"$3\"";
             let numbers = files::sh(script, &[&self.image, dir, &self.at])?;
-            let numbers = numbers.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
-            let [block, .., size] = numbers[..] else { anyhow::bail!("{numbers:?}") };
+            let numbers = numbers
+                .split_whitespace()
+                .map(str::parse)
+                .collect::<Result<Vec<u64>, _>>()?;
+            let [block, .., size] = numbers[..] else {
+                anyhow::bail!("{numbers:?}")
+            };
             let image = fs::File::options().write(true).open(&self.image)?;
             Ok(image.write_all_at(&files::noise(1, usize::try_from(size)?), block * size)?)
         });
-        files::sh("blockdev --flushbufs \"$(findmnt -n -o SOURCE \"$1\")\"; fsfreeze --unfreeze \"$1\"", &[&self.at])?;
+        files::sh(
+            "blockdev --flushbufs \"$(findmnt -n -o SOURCE \"$1\")\"; fsfreeze --unfreeze \"$1\"",
+            &[&self.at],
+        )?;
         damaged
     }
 }
@@ -83,21 +101,34 @@ impl Drop for Loop {
 fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [Loop; 2])> {
     let mut cluster = builder.faults().expect_log("disk").describe()?;
     let dir = cluster.data_dir(NODE);
-    let [one, two] = [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| Loop::make(&dir, name, size));
+    let [one, two] =
+        [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| Loop::make(&dir, name, size));
     let disks = [one?, two?];
-    let list = disks.iter().map(|disk| disk.at.display().to_string()).collect::<Vec<_>>().join(",");
+    let list = disks
+        .iter()
+        .map(|disk| disk.at.display().to_string())
+        .collect::<Vec<_>>()
+        .join(",");
     cluster.node(NODE).set_flag("--data-dir", &list);
     cluster.start_all()?;
     Ok((cluster, disks))
 }
 
 fn chunks(disk: &Loop) -> Result<usize> {
-    Ok(files::sh("find \"$1\" -name '*.chunk' | wc -l", &[&disk.at])?.trim().parse()?)
+    Ok(
+        files::sh("find \"$1\" -name '*.chunk' | wc -l", &[&disk.at])?
+            .trim()
+            .parse()?,
+    )
 }
 
 fn node(cluster: &Cluster) -> Result<Value> {
     let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["nodes", "--json"])?)?;
-    let found = nodes.as_array().context("an array")?.iter().find(|node| node["name"] == NODE);
+    let found = nodes
+        .as_array()
+        .context("an array")?
+        .iter()
+        .find(|node| node["name"] == NODE);
     Ok(found.context("the node")?.clone())
 }
 
@@ -112,7 +143,9 @@ fn failed_disks(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
-    Ok(serde_json::from_str(&cluster.dfsctl_ok(&["events", "--json", "--kind", kind, "-n", "0"])?)?)
+    Ok(serde_json::from_str(&cluster.dfsctl_ok(&[
+        "events", "--json", "--kind", kind, "-n", "0",
+    ])?)?)
 }
 
 /// Writes `count` files of one chunk each, and returns their checksums.
@@ -140,9 +173,14 @@ fn chunks_that_are_removed_under_a_running_node_are_missed_and_replaced() -> Res
     let files = fill(mount.path(), "f", 4)?;
     cluster.wait_healthy()?;
     // First remove the directory itself, then the content of the new one.
-    for (round, removal) in ["rm -r \"$1/chunks\"", "rm -r \"$1/chunks/\"*"].into_iter().enumerate() {
+    for (round, removal) in ["rm -r \"$1/chunks\"", "rm -r \"$1/chunks/\"*"]
+        .into_iter()
+        .enumerate()
+    {
         files::sh(removal, &[&cluster.data_dir(NODE)])?;
-        wait::until("the loss is noticed", || events(&cluster, "copies-lost").is_ok_and(|lost| lost.len() > round))?;
+        wait::until("the loss is noticed", || {
+            events(&cluster, "copies-lost").is_ok_and(|lost| lost.len() > round)
+        })?;
         cluster.wait_healthy()?;
         cluster.dfsctl_ok(&["fsck", "--verify"])?;
         check(&files)?;
@@ -152,12 +190,19 @@ fn chunks_that_are_removed_under_a_running_node_are_missed_and_replaced() -> Res
 
 #[test]
 fn a_disk_that_takes_no_writes_any_more_fails_alone_and_its_chunks_are_replaced() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["300M", "300M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["300M", "300M"],
+    )?;
     let mut mount = cluster.mount()?;
     let written = fill(mount.path(), "f", 12)?;
     cluster.wait_healthy()?;
-    let (first, second) = (chunks(&disks[0])?, chunks(&disks[1])?);
-    ensure!(first + second == 12 && first >= 4 && second >= 4, "{first} and {second}: not spread");
+    let first = chunks(&disks[0])?;
+    let second = chunks(&disks[1])?;
+    ensure!(
+        first + second == 12 && first >= 4 && second >= 4,
+        "{first} and {second}: not spread"
+    );
     let shown = node(&cluster)?["disks"].as_array().context("disks")?.len();
     ensure!(shown == 2, "{shown} disks are shown");
     disks[1].fail_writes()?;
@@ -165,13 +210,27 @@ fn a_disk_that_takes_no_writes_any_more_fails_alone_and_its_chunks_are_replaced(
     // nodes.
     let more = fill(mount.path(), "g", 6)?;
     let path = disks[1].at.display().to_string();
-    wait::until("it is taken out", || failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()]))?;
-    let told = wait::until_some("that is told", || events(&cluster, "disk-failed").ok()?.pop())?;
-    ensure!(told["fields"]["node"] == NODE && told["fields"]["disk"] == path, "{told}");
-    ensure!(told["fields"]["reason"].as_str().is_some_and(|reason| reason.contains("read-only")), "{told}");
+    wait::until("it is taken out", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
+    })?;
+    let told = wait::until_some("that is told", || {
+        events(&cluster, "disk-failed").ok()?.pop()
+    })?;
+    ensure!(
+        told["fields"]["node"] == NODE && told["fields"]["disk"] == path,
+        "{told}"
+    );
+    ensure!(
+        told["fields"]["reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("read-only")),
+        "{told}"
+    );
     ensure!(cluster.dfsctl_ok(&["nodes"])?.contains("FAILED"));
     // The next inventory reveals that the copies on the failed disk are missing.
-    wait::until("everything is on the other disk", || chunks(&disks[0]).is_ok_and(|count| count == 18))?;
+    wait::until("everything is on the other disk", || {
+        chunks(&disks[0]).is_ok_and(|count| count == 18)
+    })?;
     cluster.wait_healthy()?;
     mount.remount()?;
     check(&written)?;
@@ -182,7 +241,10 @@ fn a_disk_that_takes_no_writes_any_more_fails_alone_and_its_chunks_are_replaced(
 
 #[test]
 fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Result<()> {
-    let builder = Cluster::builder().storages(4).storage_flag("--reserve", "0").expect_log("directory of chunks");
+    let builder = Cluster::builder()
+        .storages(4)
+        .storage_flag("--reserve", "0")
+        .expect_log("directory of chunks");
     let (mut cluster, disks) = cluster(builder, ["300M", "300M"])?;
     let mut mount = cluster.mount()?;
     // Without the fourth node, each of the others gets a copy of every chunk.
@@ -195,18 +257,38 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
     cluster.wait_healthy()?;
-    let found = files::sh("cd \"$1\" && find chunks -name '*.chunk' -printf '%h\\n' | sort -u", &[&disks[0].at])?;
+    let found = files::sh(
+        "cd \"$1\" && find chunks -name '*.chunk' -printf '%h\\n' | sort -u",
+        &[&disks[0].at],
+    )?;
     let dirs: Vec<PathBuf> = found.lines().take(3).map(PathBuf::from).collect();
-    ensure!(dirs.len() == 3 && chunks(&disks[1])? > 0, "not spread: {found}");
+    ensure!(
+        dirs.len() == 3 && chunks(&disks[1])? > 0,
+        "not spread: {found}"
+    );
     disks[0].damage(&dirs)?;
     for dir in &dirs {
-        ensure!(fs::read_dir(disks[0].at.join(dir))?.any(|entry| entry.is_err()), "{} can be read", dir.display());
+        ensure!(
+            fs::read_dir(disks[0].at.join(dir))?.any(|entry| entry.is_err()),
+            "{} can be read",
+            dir.display()
+        );
     }
     disks[1].fail_writes()?;
-    wait::until("both are taken out", || failed_disks(&cluster).is_ok_and(|failed| failed.len() == 2))?;
+    wait::until("both are taken out", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed.len() == 2)
+    })?;
     let told = events(&cluster, "disk-failed")?;
-    let reasons: Vec<&str> = told.iter().filter_map(|event| event["fields"]["reason"].as_str()).collect();
-    ensure!(reasons.iter().any(|reason| reason.contains("cannot be read")), "{reasons:?}");
+    let reasons: Vec<&str> = told
+        .iter()
+        .filter_map(|event| event["fields"]["reason"].as_str())
+        .collect();
+    ensure!(
+        reasons
+            .iter()
+            .any(|reason| reason.contains("cannot be read")),
+        "{reasons:?}"
+    );
     cluster.wait_healthy()?;
     mount.remount()?;
     check(&written)?;
@@ -215,26 +297,40 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
 
 #[test]
 fn a_disk_that_is_emptied_fails_and_one_that_is_back_counts_again() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["300M", "300M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["300M", "300M"],
+    )?;
     let mut mount = cluster.mount()?;
     let written = fill(mount.path(), "f", 12)?;
     cluster.wait_healthy()?;
     ensure!(chunks(&disks[0])? > 0);
     // Everything on the disk is moved away, and later moved back.
-    let (at, away) = (&disks[0].at, disks[0].at.join(".away"));
+    let at = &disks[0].at;
+    let away = disks[0].at.join(".away");
     files::sh("mkdir \"$2\" && mv \"$1\"/* \"$2\"/", &[at, &away])?;
     let path = at.display().to_string();
-    wait::until("it is taken out", || failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()]))?;
+    wait::until("it is taken out", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
+    })?;
     cluster.wait_healthy()?;
     mount.remount()?;
     check(&written)?;
-    ensure!(fs::read_dir(at)?.count() == 1, "nothing is written to what may be an empty mount point");
+    ensure!(
+        fs::read_dir(at)?.count() == 1,
+        "nothing is written to what may be an empty mount point"
+    );
     files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[at, &away])?;
-    wait::until("it is back", || failed_disks(&cluster).is_ok_and(|failed| failed.is_empty()))?;
-    wait::until_some("that is told", || events(&cluster, "disk-returned").ok()?.pop())?;
+    wait::until("it is back", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
+    })?;
+    wait::until_some("that is told", || {
+        events(&cluster, "disk-returned").ok()?.pop()
+    })?;
     // Its chunks were copied to the other disk in the meantime, so one of each pair of copies is deleted.
     wait::until("nothing is there twice", || {
-        chunks(&disks[0]).is_ok_and(|first| chunks(&disks[1]).is_ok_and(|second| first + second == 12))
+        chunks(&disks[0])
+            .is_ok_and(|first| chunks(&disks[1]).is_ok_and(|second| first + second == 12))
     })?;
     cluster.wait_healthy()?;
     check(&written)?;
@@ -244,10 +340,16 @@ fn a_disk_that_is_emptied_fails_and_one_that_is_back_counts_again() -> Result<()
 
 #[test]
 fn a_full_disk_is_no_failure_and_the_other_takes_what_comes() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["24M", "400M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["24M", "400M"],
+    )?;
     let mount = cluster.mount()?;
     // Other data fills the small disk while the node is running.
-    files::sh("dd if=/dev/zero of=\"$1\"/ballast bs=64k 2>/dev/null; sync -f \"$1\"; true", &[&disks[0].at])?;
+    files::sh(
+        "dd if=/dev/zero of=\"$1\"/ballast bs=64k 2>/dev/null; sync -f \"$1\"; true",
+        &[&disks[0].at],
+    )?;
     let written = fill(mount.path(), "f", 10)?;
     cluster.wait_healthy()?;
     ensure!(chunks(&disks[0])? == 0 && chunks(&disks[1])? == 10);
@@ -258,27 +360,48 @@ fn a_full_disk_is_no_failure_and_the_other_takes_what_comes() -> Result<()> {
 
 #[test]
 fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["200M", "200M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["200M", "200M"],
+    )?;
     let mount = cluster.mount()?;
     let written = fill(mount.path(), "f", 6)?;
     cluster.wait_healthy()?;
     cluster.stop(NODE)?;
     let third = Loop::make(&cluster.data_dir(NODE), "d3", "200M")?;
-    let list = |paths: &[&Path]| paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(",");
+    let list = |paths: &[&Path]| {
+        paths
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect::<Vec<_>>()
+            .join(",")
+    };
     let copy = cluster.data_dir(NODE).join("copy");
-    files::sh("mkdir \"$2\" && cp \"$1\"/IDENTITY \"$2\"/", &[&disks[0].at, &copy])?;
+    files::sh(
+        "mkdir \"$2\" && cp \"$1\"/IDENTITY \"$2\"/",
+        &[&disks[0].at, &copy],
+    )?;
     let other = cluster.data_dir("storage-2");
-    let refusals: [(&Path, &str); 3] =
-        [(&copy, "is a copy of"), (&disks[0].at, "is given twice"), (&other, "another process")];
+    let refusals: [(&Path, &str); 3] = [
+        (&copy, "is a copy of"),
+        (&disks[0].at, "is given twice"),
+        (&other, "another process"),
+    ];
     for (path, why) in refusals {
         let flag = list(&[&disks[0].at, &disks[1].at, path]);
         cluster.node(NODE).set_flag("--data-dir", &flag);
         cluster.start(NODE)?;
         cluster.node(NODE).wait_exit()?;
         let said = logs::tail(&cluster.log(NODE), 3);
-        ensure!(said.contains(why) && said.contains(&path.display().to_string()), "{why}: {said}");
+        ensure!(
+            said.contains(why) && said.contains(&path.display().to_string()),
+            "{why}: {said}"
+        );
     }
-    cluster.node(NODE).set_flag("--data-dir", &list(&[&third.at, &disks[1].at, &disks[0].at]));
+    cluster.node(NODE).set_flag(
+        "--data-dir",
+        &list(&[&third.at, &disks[1].at, &disks[0].at]),
+    );
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
     cluster.wait_healthy()?;
@@ -304,7 +427,10 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
 
 #[test]
 fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["200M", "200M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["200M", "200M"],
+    )?;
     let mut mount = cluster.mount()?;
     let written = fill(mount.path(), "f", 8)?;
     cluster.wait_healthy()?;
@@ -316,24 +442,38 @@ fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() ->
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
     let path = disks[0].at.display().to_string();
-    wait::until("it says so", || failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()]))?;
+    wait::until("it says so", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
+    })?;
     cluster.wait_healthy()?;
     check(&written)?;
     // Now the last disk disappears too.
     let away = disks[1].at.join(".away");
-    files::sh("mkdir \"$2\" && mv \"$1\"/* \"$2\"/", &[&disks[1].at, &away])?;
-    wait::until("it serves nothing", || logs::tail(&cluster.log(NODE), 200).contains("it serves nothing"))?;
+    files::sh(
+        "mkdir \"$2\" && mv \"$1\"/* \"$2\"/",
+        &[&disks[1].at, &away],
+    )?;
+    wait::until("it serves nothing", || {
+        logs::tail(&cluster.log(NODE), 200).contains("it serves nothing")
+    })?;
     wait::until("its chunks are gone", || {
-        cluster.status().is_ok_and(|status| status["chunks"]["under_replicated"] == 8)
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["under_replicated"] == 8)
     })?;
     mount.remount()?;
     check(&written)?;
-    files::sh("mv \"$2\"/* \"$1\"/ && rmdir \"$2\"", &[&disks[1].at, &away])?;
+    files::sh(
+        "mv \"$2\"/* \"$1\"/ && rmdir \"$2\"",
+        &[&disks[1].at, &away],
+    )?;
     cluster.wait_healthy()?;
     fs::remove_file(&disks[0].at)?;
     fs::create_dir(&disks[0].at)?;
     disks[0].mount()?;
-    wait::until("the first is back as well", || failed_disks(&cluster).is_ok_and(|failed| failed.is_empty()))?;
+    wait::until("the first is back as well", || {
+        failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
+    })?;
     check(&written)?;
     cluster.finish([mount])
 }
@@ -343,14 +483,19 @@ const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 /// A cluster that places copies on every node, even on one that was silent for a moment.
 fn patient() -> Builder {
     let builder = Cluster::builder().faults().expect_log("disk");
-    builder.meta_flag("--suspect", "60s").meta_flag("--dead", "120s")
+    builder
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s")
 }
 
 /// Whether the leader knows that each node has lost a copy, according to its log from byte `start` on.
 fn knows_losses(cluster: &Cluster, start: usize) -> Result<bool> {
     let log = fs::read_to_string(cluster.log(&cluster.leader()?))?;
     let log = log.get(start..).unwrap_or_default();
-    let told = |node: u32| log.lines().any(|line| line.contains("are lost") && line.contains(&format!("node={node} ")));
+    let told = |node: u32| {
+        log.lines()
+            .any(|line| line.contains("are lost") && line.contains(&format!("node={node} ")))
+    };
     Ok((1..=3).all(told))
 }
 
@@ -358,25 +503,42 @@ fn knows_losses(cluster: &Cluster, start: usize) -> Result<bool> {
 /// when its input ends.
 fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
     let mut writer = files::start_writer(&mount.join("f"))?;
-    writer.stdin.as_mut().context("a pipe")?.write_all(&files::noise(1, CHUNK))?;
-    wait::until("every copy is stored", || cluster.count_chunk_files().is_ok_and(|count| count == 3))?;
+    writer
+        .stdin
+        .as_mut()
+        .context("a pipe")?
+        .write_all(&files::noise(1, CHUNK))?;
+    wait::until("every copy is stored", || {
+        cluster.count_chunk_files().is_ok_and(|count| count == 3)
+    })?;
     for node in NODES {
-        files::sh("mkdir \"$1/.away\" && mv \"$1\"/* \"$1/.away/\"", &[&cluster.data_dir(node)])?;
+        files::sh(
+            "mkdir \"$1/.away\" && mv \"$1\"/* \"$1/.away/\"",
+            &[&cluster.data_dir(node)],
+        )?;
     }
-    wait::until("the leader knows it", || knows_losses(cluster, 0).is_ok_and(|knows| knows))?;
+    wait::until("the leader knows it", || {
+        knows_losses(cluster, 0).is_ok_and(|knows| knows)
+    })?;
     Ok(writer)
 }
 
 fn fails_to_close(writer: Child) -> Result<()> {
     let said = writer.wait_with_output()?;
     let text = String::from_utf8_lossy(&said.stderr);
-    ensure!(!said.status.success() && text.contains("Input/output error"), "{said:?}");
+    ensure!(
+        !said.status.success() && text.contains("Input/output error"),
+        "{said:?}"
+    );
     Ok(())
 }
 
 fn bring_back(cluster: &Cluster) -> Result<()> {
     for node in NODES {
-        files::sh("mv \"$1/.away\"/* \"$1/\" && rmdir \"$1/.away\"", &[&cluster.data_dir(node)])?;
+        files::sh(
+            "mv \"$1/.away\"/* \"$1/\" && rmdir \"$1/.away\"",
+            &[&cluster.data_dir(node)],
+        )?;
     }
     Ok(())
 }
@@ -389,13 +551,18 @@ fn a_file_that_all_disks_have_lost_is_not_acknowledged_by_the_next_leader_either
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     wait::until("the next leader knows it", || {
-        cluster.leader().is_ok_and(|next| next != leader) && knows_losses(&cluster, 0).is_ok_and(|knows| knows)
+        cluster.leader().is_ok_and(|next| next != leader)
+            && knows_losses(&cluster, 0).is_ok_and(|knows| knows)
     })?;
     fails_to_close(writer)?;
-    wait::until("nothing of it is visible", || fs::metadata(mount.join("f")).is_err())?;
+    wait::until("nothing of it is visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
     cluster.start(&leader)?;
     bring_back(&cluster)?;
-    wait::until("the disks are used again", || files::write(&mount.join("f"), b"works again").is_ok())?;
+    wait::until("the disks are used again", || {
+        files::write(&mount.join("f"), b"works again").is_ok()
+    })?;
     cluster.finish([mount])
 }
 
@@ -408,11 +575,17 @@ fn nor_is_it_by_the_only_metadata_node_after_a_restart() -> Result<()> {
     cluster.kill(&leader)?;
     let before = fs::read_to_string(cluster.log(&leader))?.len();
     cluster.start(&leader)?;
-    wait::until("it learns it again", || knows_losses(&cluster, before).is_ok_and(|knows| knows))?;
+    wait::until("it learns it again", || {
+        knows_losses(&cluster, before).is_ok_and(|knows| knows)
+    })?;
     fails_to_close(writer)?;
-    wait::until("nothing of it is visible", || fs::metadata(mount.join("f")).is_err())?;
+    wait::until("nothing of it is visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
     bring_back(&cluster)?;
-    wait::until("the disks are used again", || files::write(&mount.join("f"), b"works again").is_ok())?;
+    wait::until("the disks are used again", || {
+        files::write(&mount.join("f"), b"works again").is_ok()
+    })?;
     cluster.finish([mount])
 }
 
@@ -432,17 +605,32 @@ fn a_file_whose_disks_are_back_before_its_writer_gives_up_is_whole() -> Result<(
 
 /// Threads of a process that wait in the kernel, where no signal reaches them.
 fn stuck(pid: u32) -> BTreeSet<PathBuf> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().map(|thread| thread.path());
-    threads.filter(|thread| fs::read_to_string(thread.join("stat")).is_ok_and(|stat| stat.contains(") D "))).collect()
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|thread| thread.path());
+    threads
+        .filter(|thread| {
+            fs::read_to_string(thread.join("stat")).is_ok_and(|stat| stat.contains(") D "))
+        })
+        .collect()
 }
 
 #[test]
 fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> {
-    let (mut cluster, disks) = cluster(Cluster::builder().storage_flag("--reserve", "0"), ["100M", "100M"])?;
+    let (mut cluster, disks) = cluster(
+        Cluster::builder().storage_flag("--reserve", "0"),
+        ["100M", "100M"],
+    )?;
     let mount = cluster.mount()?;
     let pid = cluster.node(NODE).pid().context("it runs")?;
     let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
-    let args: Vec<&str> = command_line.trim_end_matches('\0').split('\0').skip(1).collect();
+    let args: Vec<&str> = command_line
+        .trim_end_matches('\0')
+        .split('\0')
+        .skip(1)
+        .collect();
     let log = cluster.scratch()?.join("next.log");
     let start = |args: &[&str]| -> Result<Child> {
         let mut command = process::command(&bins::path("dfs-storage")?);
@@ -450,15 +638,22 @@ fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> 
     };
     let says = |what: &str| {
         let named = format!("probably by process {pid}:");
-        wait::until(what, || fs::read_to_string(&log).is_ok_and(|log| log.contains(what) && log.contains(&named)))
+        wait::until(what, || {
+            fs::read_to_string(&log).is_ok_and(|log| log.contains(what) && log.contains(&named))
+        })
     };
     let frozen = Frozen::new(&disks[0].at)?;
     let written = fill(mount.path(), "f", 4)?;
     // A thread that only reads waits for a moment.
-    let (mut waiting, mut looks) = (BTreeSet::new(), 0);
+    let mut waiting = BTreeSet::new();
+    let mut looks = 0;
     wait::until("a thread hangs", || {
         let now = stuck(pid);
-        looks = if now.is_disjoint(&waiting) { 0 } else { looks + 1 };
+        looks = if now.is_disjoint(&waiting) {
+            0
+        } else {
+            looks + 1
+        };
         waiting = now;
         looks > 50
     })?;
@@ -467,7 +662,11 @@ fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> 
         fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") Z "))
     })?;
     let mut second = start(&args)?;
-    let listen = args.iter().position(|arg| *arg == "--listen").context("an address")? + 1;
+    let listen = args
+        .iter()
+        .position(|arg| *arg == "--listen")
+        .context("an address")?
+        + 1;
     says(args[listen])?;
     let mut elsewhere = args.clone();
     elsewhere[listen] = "127.0.0.1:0";

@@ -25,7 +25,10 @@ fn store(mount: &Mount, count: u64) -> Result<()> {
 }
 
 fn content(i: u64) -> Vec<u8> {
-    files::noise(i, CHUNK / 2 + usize::try_from(i % 3).expect("small") * CHUNK)
+    files::noise(
+        i,
+        CHUNK / 2 + usize::try_from(i % 3).expect("small") * CHUNK,
+    )
 }
 
 fn read_all(mount: &Mount, count: u64) -> Result<()> {
@@ -39,34 +42,55 @@ fn read_all(mount: &Mount, count: u64) -> Result<()> {
 fn node(cluster: &Cluster, name: &str) -> Result<Value> {
     let nodes: Value = serde_json::from_str(&cluster.dfsctl_ok(&["nodes", "--json"])?)?;
     let nodes = nodes.as_array().context("an array")?;
-    nodes.iter().rfind(|node| node["name"] == name).cloned().with_context(|| format!("{name} is not listed"))
+    nodes
+        .iter()
+        .rfind(|node| node["name"] == name)
+        .cloned()
+        .with_context(|| format!("{name} is not listed"))
 }
 
 fn until_admin(cluster: &Cluster, name: &str, admin: &str) -> Result<()> {
-    wait::until(&format!("{name} is {admin}"), || node(cluster, name).is_ok_and(|node| node["admin"] == admin))
+    wait::until(&format!("{name} is {admin}"), || {
+        node(cluster, name).is_ok_and(|node| node["admin"] == admin)
+    })
 }
 
 fn until_state(cluster: &Cluster, name: &str, state: &str) -> Result<()> {
-    wait::until(&format!("{name} is {state}"), || node(cluster, name).is_ok_and(|node| node["state"] == state))
+    wait::until(&format!("{name} is {state}"), || {
+        node(cluster, name).is_ok_and(|node| node["state"] == state)
+    })
 }
 
 fn refused(cluster: &Cluster, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
-    ensure!(output.code == 1, "dfsctl {args:?} is to be refused: {output:?}");
+    ensure!(
+        output.code == 1,
+        "dfsctl {args:?} is to be refused: {output:?}"
+    );
     Ok(output)
 }
 
 fn dry_run(cluster: &Cluster, verb: &str, name: &str) -> Result<Value> {
     let output = cluster.dfsctl(&["node", verb, name, "--dry-run", "--json"])?;
-    let outlook: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
-    let is_refused = verb == "remove" && outlook["obstacles"].as_array().is_some_and(|why| !why.is_empty());
-    ensure!(output.code == i32::from(is_refused), "it ends as the command would: {output:?}");
+    let outlook: Value =
+        serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+    let is_refused = verb == "remove"
+        && outlook["obstacles"]
+            .as_array()
+            .is_some_and(|why| !why.is_empty());
+    ensure!(
+        output.code == i32::from(is_refused),
+        "it ends as the command would: {output:?}"
+    );
     Ok(outlook)
 }
 
 fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
     let output = cluster.dfsctl_ok(&["events", "--json", "--kind", kind, "-n", "0"])?;
-    Ok(serde_json::from_str::<Value>(&output)?.as_array().context("an array")?.clone())
+    Ok(serde_json::from_str::<Value>(&output)?
+        .as_array()
+        .context("an array")?
+        .clone())
 }
 
 /// Number and size of the files that a client writes in the background.
@@ -75,7 +99,10 @@ const LOAD_BYTES: usize = 200_000;
 
 /// Runs `action` while a client repeatedly writes several files, each at least once. Returns the seed of the last
 /// content of each file.
-fn while_writing(mount: &Mount, action: impl FnOnce() -> Result<()>) -> Result<BTreeMap<String, u64>> {
+fn while_writing(
+    mount: &Mount,
+    action: impl FnOnce() -> Result<()>,
+) -> Result<BTreeMap<String, u64>> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| -> Result<BTreeMap<String, u64>> {
@@ -85,7 +112,8 @@ fn while_writing(mount: &Mount, action: impl FnOnce() -> Result<()>) -> Result<B
                     break;
                 }
                 let name = format!("load-{}", seed % LOAD_FILES as u64);
-                files::write(&mount.join(&name), &files::noise(seed, LOAD_BYTES)).with_context(|| name.clone())?;
+                files::write(&mount.join(&name), &files::noise(seed, LOAD_BYTES))
+                    .with_context(|| name.clone())?;
                 written.insert(name, seed);
             }
             Ok(written)
@@ -102,30 +130,51 @@ fn what_becomes_of_writes_is_told_although_the_node_holds_nothing() -> Result<()
     let cluster = Cluster::builder().start()?;
     let outlook = dry_run(&cluster, "drain", "storage-1")?;
     let told = outlook["warnings"][0].as_str().unwrap_or_default();
-    ensure!(told.contains("2 other nodes are") && told.contains("has 2 copies of 3"), "{outlook}");
-    ensure!(outlook["impact"]["holds"]["chunks"] == 0 && outlook["obstacles"] == serde_json::json!([]), "{outlook}");
+    ensure!(
+        told.contains("2 other nodes are") && told.contains("has 2 copies of 3"),
+        "{outlook}"
+    );
+    ensure!(
+        outlook["impact"]["holds"]["chunks"] == 0 && outlook["obstacles"] == serde_json::json!([]),
+        "{outlook}"
+    );
     let words = cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
-    ensure!(words.contains("! 2 other nodes are alive and in service"), "{words}");
+    ensure!(
+        words.contains("! 2 other nodes are alive and in service"),
+        "{words}"
+    );
     let words = cluster.dfsctl_ok(&["node", "maintenance", "storage-2", "--dry-run"])?;
-    ensure!(words.contains("1 other node is") && words.contains("writes are refused"), "{words}");
+    ensure!(
+        words.contains("1 other node is") && words.contains("writes are refused"),
+        "{words}"
+    );
     cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
     cluster.finish([])
 }
 
 #[test]
 fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
-    let builder = Cluster::builder().storages(5).faults().expect_log("was removed from the cluster for good");
-    let builder = builder.meta_flag("--suspect", "5s").meta_flag("--dead", "8s");
+    let builder = Cluster::builder()
+        .storages(5)
+        .faults()
+        .expect_log("was removed from the cluster for good");
+    let builder = builder
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s");
     let mut cluster = builder.meta_flag("--trash-retention", "0s").start()?;
     let mut mount = cluster.mount()?;
     store(&mount, 12)?;
     cluster.wait_healthy()?;
     let outlook = dry_run(&cluster, "drain", "storage-1")?;
     ensure!(
-        outlook["impact"]["to_copy"]["chunks"].as_u64() > Some(0) && outlook["impact"]["targets"] == 4,
+        outlook["impact"]["to_copy"]["chunks"].as_u64() > Some(0)
+            && outlook["impact"]["targets"] == 4,
         "{outlook}"
     );
-    ensure!(outlook["obstacles"] == serde_json::json!([]) && node(&cluster, "storage-1")?["state"] == "alive");
+    ensure!(
+        outlook["obstacles"] == serde_json::json!([])
+            && node(&cluster, "storage-1")?["state"] == "alive"
+    );
 
     let written = while_writing(&mount, || {
         cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
@@ -133,25 +182,53 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
     })?;
     cluster.wait_healthy()?;
     let drained = node(&cluster, "storage-1")?;
-    ensure!(drained["rests_chunks"] == 0 && drained["state"] == "draining", "{drained}");
-    ensure!(drained["chunk_count"].as_u64() > Some(0), "its copies still serve: {drained}");
-    ensure!(cluster.dfsctl_ok(&["status"])?.contains("storage-1 is drained; to remove it"));
+    ensure!(
+        drained["rests_chunks"] == 0 && drained["state"] == "draining",
+        "{drained}"
+    );
+    ensure!(
+        drained["chunk_count"].as_u64() > Some(0),
+        "its copies still serve: {drained}"
+    );
+    ensure!(
+        cluster
+            .dfsctl_ok(&["status"])?
+            .contains("storage-1 is drained; to remove it")
+    );
     let done = events(&cluster, "drain-done")?;
-    ensure!(done.len() == 1 && done[0]["fields"]["node"] == "storage-1", "{done:?}");
+    ensure!(
+        done.len() == 1 && done[0]["fields"]["node"] == "storage-1",
+        "{done:?}"
+    );
 
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-1"])?;
-    ensure!(words.contains("lost              0 chunks") && words.contains("storage-1 was removed"), "{words}");
+    ensure!(
+        words.contains("lost              0 chunks") && words.contains("storage-1 was removed"),
+        "{words}"
+    );
     let ended = cluster.node("storage-1").wait_exit()?;
-    ensure!(!ended.success(), "a removed node has nothing to do any more: {ended}");
-    ensure!(node(&cluster, "storage-1").is_err(), "it is not listed any more");
+    ensure!(
+        !ended.success(),
+        "a removed node has nothing to do any more: {ended}"
+    );
+    ensure!(
+        node(&cluster, "storage-1").is_err(),
+        "it is not listed any more"
+    );
     refused(&cluster, &["node", "undrain", "storage-1"])?;
     cluster.start("storage-1")?;
-    ensure!(!cluster.node("storage-1").wait_exit()?.success(), "it came back");
+    ensure!(
+        !cluster.node("storage-1").wait_exit()?.success(),
+        "it came back"
+    );
     cluster.wait_healthy()?;
     mount.remount()?;
     read_all(&mount, 12)?;
     for (name, seed) in written {
-        ensure!(fs::read(mount.join(&name))? == files::noise(seed, LOAD_BYTES), "{name} differs");
+        ensure!(
+            fs::read(mount.join(&name))? == files::noise(seed, LOAD_BYTES),
+            "{name} differs"
+        );
     }
 
     // The same machine may return with an empty disk.
@@ -164,7 +241,10 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
 #[test]
 fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result<()> {
     // With a smaller quorum, copies that come late are recorded at once, and then the node is not needed.
-    let mut cluster = Cluster::builder().storages(4).meta_flag("--write-quorum", "3").start()?;
+    let mut cluster = Cluster::builder()
+        .storages(4)
+        .meta_flag("--write-quorum", "3")
+        .start()?;
     let mount = cluster.mount()?;
     let content = files::noise(1, 12 * CHUNK);
     let mut file = File::create(mount.join("f"))?;
@@ -187,8 +267,13 @@ fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result
 
 #[test]
 fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
-    let builder = Cluster::builder().storages(6).faults().expect_log("was removed from the cluster for good");
-    let builder = builder.meta_flag("--trash-retention", "0s").meta_flag("--gc-grace", "1s");
+    let builder = Cluster::builder()
+        .storages(6)
+        .faults()
+        .expect_log("was removed from the cluster for good");
+    let builder = builder
+        .meta_flag("--trash-retention", "0s")
+        .meta_flag("--gc-grace", "1s");
     let mut cluster = builder.describe()?;
     for name in ["meta-1", "storage-1", "storage-2", "storage-3"] {
         cluster.start(name)?;
@@ -203,7 +288,9 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     file.read_exact(&mut got)?;
     fs::remove_file(mount.join("f"))?;
     wait::until("only its reader keeps it", || {
-        cluster.status().is_ok_and(|status| status["space_held"]["pinned"]["versions"] == 1)
+        cluster
+            .status()
+            .is_ok_and(|status| status["space_held"]["pinned"]["versions"] == 1)
     })?;
     for name in ["storage-4", "storage-5", "storage-6"] {
         cluster.start(name)?;
@@ -213,7 +300,10 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
         cluster.dfsctl_ok(&["node", "drain", name])?;
         until_admin(&cluster, name, "drained")?;
         cluster.dfsctl_ok(&["node", "remove", name])?;
-        ensure!(!cluster.node(name).wait_exit()?.success(), "{name} has nothing to do any more");
+        ensure!(
+            !cluster.node(name).wait_exit()?.success(),
+            "{name} has nothing to do any more"
+        );
     }
     file.read_to_end(&mut got)?;
     ensure!(got == content, "the reader goes on with its version");
@@ -223,8 +313,15 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
 
 #[test]
 fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
-    let builder = Cluster::builder().metas(3).storages(4).faults().meta_flag("--trim-grace", "1s");
-    let mut cluster = builder.meta_flag("--suspect", "5s").meta_flag("--dead", "8s").start()?;
+    let builder = Cluster::builder()
+        .metas(3)
+        .storages(4)
+        .faults()
+        .meta_flag("--trim-grace", "1s");
+    let mut cluster = builder
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s")
+        .start()?;
     let mount = cluster.mount()?;
     store(&mount, 18)?;
     cluster.wait_healthy()?;
@@ -232,17 +329,27 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
     let rests = |cluster: &Cluster| node(cluster, "storage-2").ok()?["rests_chunks"].as_u64();
     let begun = rests(&cluster).context("it rests on it")?;
-    wait::until("some copies are made", || rests(&cluster).is_some_and(|left| left < begun))?;
-    ensure!(cluster.dfsctl_ok(&["status"])?.contains("storage-2 is being drained: "));
+    wait::until("some copies are made", || {
+        rests(&cluster).is_some_and(|left| left < begun)
+    })?;
+    ensure!(
+        cluster
+            .dfsctl_ok(&["status"])?
+            .contains("storage-2 is being drained: ")
+    );
 
     // The leader dies, and the next one continues the drain.
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     cluster.start(&leader)?;
     let left = wait::until_some("it is still drained", || rests(&cluster))?;
     ensure!(left > 0 && left < begun, "{left} of {begun}");
-    wait::until("copying goes on", || rests(&cluster).is_some_and(|now| now < left))?;
+    wait::until("copying goes on", || {
+        rests(&cluster).is_some_and(|now| now < left)
+    })?;
 
     // The drain is cancelled. The copies made so far are surplus and are deleted.
     cluster.dfsctl_ok(&["node", "undrain", "storage-2"])?;
@@ -250,7 +357,10 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
     wait::until("nothing is too many", || {
         let status = cluster.dfsctl_ok(&["repair", "status", "--json"]);
-        let status = status.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
+        let status = status
+            .ok()
+            .and_then(|text| serde_json::from_str::<Value>(&text).ok())
+            .unwrap_or_default();
         status["over_replicated"] == 0 && status["lacking"]["copies"] == 0
     })?;
     ensure!(events(&cluster, "drain-cancelled")?.len() == 1);
@@ -259,7 +369,9 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     until_admin(&cluster, "storage-2", "drained")?;
     cluster.start(&leader)?;
     cluster.wait_healthy()?;
@@ -269,66 +381,132 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
 
 #[test]
 fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<()> {
-    let builder = Cluster::builder().faults().expect_log("was removed from the cluster for good");
-    let mut cluster = builder.meta_flag("--suspect", "5s").meta_flag("--dead", "8s").start()?;
+    let builder = Cluster::builder()
+        .faults()
+        .expect_log("was removed from the cluster for good");
+    let mut cluster = builder
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s")
+        .start()?;
     let mount = cluster.mount()?;
     store(&mount, 3)?;
     cluster.wait_healthy()?;
     let drain = dry_run(&cluster, "drain", "storage-3")?;
     let obstacle = drain["obstacles"][0].as_str().unwrap_or_default();
-    ensure!(obstacle.starts_with("every chunk needs 3 copies, but only 2 other nodes"), "{drain}");
+    ensure!(
+        obstacle.starts_with("every chunk needs 3 copies, but only 2 other nodes"),
+        "{drain}"
+    );
     let output = refused(&cluster, &["node", "remove", "storage-3"])?;
-    ensure!(output.stderr.contains("is in service: drain it first"), "{output:?}");
+    ensure!(
+        output.stderr.contains("is in service: drain it first"),
+        "{output:?}"
+    );
     let missing = cluster.dfsctl(&["node", "drain", "storage-9"])?;
-    ensure!(missing.code == 3 && missing.stderr.contains("there are storage-1, storage-2, storage-3"), "{missing:?}");
+    ensure!(
+        missing.code == 3
+            && missing
+                .stderr
+                .contains("there are storage-1, storage-2, storage-3"),
+        "{missing:?}"
+    );
 
     let kill = |cluster: &mut Cluster, name: &str| -> Result<()> {
         cluster.kill(name)?;
         until_state(cluster, name, "dead")?;
-        ensure!(refused(cluster, &["node", "drain", name])?.stderr.contains("is dead: there is nothing to copy"));
+        ensure!(
+            refused(cluster, &["node", "drain", name])?
+                .stderr
+                .contains("is dead: there is nothing to copy")
+        );
         Ok(())
     };
 
     // With three copies, a removal endangers nothing. With two, it endangers everything, but loses nothing.
     let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
-    ensure!(impact["endangered"]["chunks"] == 0 && impact["endangered_paths"] == serde_json::json!([]), "{impact}");
+    ensure!(
+        impact["endangered"]["chunks"] == 0 && impact["endangered_paths"] == serde_json::json!([]),
+        "{impact}"
+    );
     kill(&mut cluster, "storage-1")?;
     let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
-    ensure!(impact["endangered"]["chunks"] == 6 && impact["endangered"]["bytes"] == 9 * CHUNK / 2, "{impact}");
-    ensure!(impact["endangered_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]), "{impact}");
-    ensure!(impact["endangered_files"] == 3 && impact["lost"]["chunks"] == 0, "{impact}");
+    ensure!(
+        impact["endangered"]["chunks"] == 6 && impact["endangered"]["bytes"] == 9 * CHUNK / 2,
+        "{impact}"
+    );
+    ensure!(
+        impact["endangered_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]),
+        "{impact}"
+    );
+    ensure!(
+        impact["endangered_files"] == 3 && impact["lost"]["chunks"] == 0,
+        "{impact}"
+    );
     let words = refused(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
-    ensure!(words.contains("endangered: /f1") && !words.contains("LOST"), "{words}");
+    ensure!(
+        words.contains("endangered: /f1") && !words.contains("LOST"),
+        "{words}"
+    );
 
     // A dead node can be removed only if the others have enough copies. A single remaining copy is not enough.
     kill(&mut cluster, "storage-2")?;
     let output = refused(&cluster, &["node", "remove", "storage-1"])?;
-    ensure!(output.stderr.contains("the only other copies of 6 chunks"), "{output:?}");
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--lose"])?;
-    ensure!(words.contains("removed although it holds the only other copies of 6 chunks"), "{words}");
-    let lost = dry_run(&cluster, "remove", "storage-3")?;
-    ensure!(lost["impact"]["lost"]["chunks"] == 6 && lost["done"] == false, "{lost}");
-    ensure!(lost["impact"]["lost_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]), "{lost}");
-    let output = refused(&cluster, &["node", "remove", "storage-3"])?;
     ensure!(
-        output.stdout.contains("LOST: /f1") && output.stderr.contains("6 chunks of which no other node that answers"),
+        output.stderr.contains("the only other copies of 6 chunks"),
         "{output:?}"
     );
-    ensure!(node(&cluster, "storage-3")?["state"] == "alive", "a refusal changes nothing");
+    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--lose"])?;
+    ensure!(
+        words.contains("removed although it holds the only other copies of 6 chunks"),
+        "{words}"
+    );
+    let lost = dry_run(&cluster, "remove", "storage-3")?;
+    ensure!(
+        lost["impact"]["lost"]["chunks"] == 6 && lost["done"] == false,
+        "{lost}"
+    );
+    ensure!(
+        lost["impact"]["lost_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]),
+        "{lost}"
+    );
+    let output = refused(&cluster, &["node", "remove", "storage-3"])?;
+    ensure!(
+        output.stdout.contains("LOST: /f1")
+            && output
+                .stderr
+                .contains("6 chunks of which no other node that answers"),
+        "{output:?}"
+    );
+    ensure!(
+        node(&cluster, "storage-3")?["state"] == "alive",
+        "a refusal changes nothing"
+    );
 
     let output = refused(&cluster, &["node", "remove", "storage-3", "--lose"])?;
-    ensure!(output.stderr.contains("answers, and has the only readable copies of 6 chunks"), "{output:?}");
+    ensure!(
+        output
+            .stderr
+            .contains("answers, and has the only readable copies of 6 chunks"),
+        "{output:?}"
+    );
     cluster.stop("storage-3")?;
-    wait::until("storage-3 is silent", || node(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive"))?;
+    wait::until("storage-3 is silent", || {
+        node(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive")
+    })?;
 
     // The dead node has the same chunks, but they count as lost when the last live node is removed.
     let words = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--lose"])?;
-    ensure!(words.contains("LOST: /f0") && words.contains("storage-3 was removed"), "{words}");
+    ensure!(
+        words.contains("LOST: /f0") && words.contains("storage-3 was removed"),
+        "{words}"
+    );
     cluster.start("storage-3")?;
     ensure!(!cluster.node("storage-3").wait_exit()?.success());
     let removed = events(&cluster, "node-removed")?;
     ensure!(
-        removed.len() == 2 && removed[1]["fields"]["lost"] == 6 && removed[1]["severity"] == "error",
+        removed.len() == 2
+            && removed[1]["fields"]["lost"] == 6
+            && removed[1]["severity"] == "error",
         "{removed:?}"
     );
     refused(&cluster, &["node", "remove", "storage-2"])?;
@@ -337,7 +515,9 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
     cluster.start("storage-2")?;
     until_state(&cluster, "storage-2", "alive")?;
     wait::until("its copies count again", || {
-        cluster.status().is_ok_and(|status| status["chunks"]["missing"] == 0 && status["chunks"]["total"] == 6)
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["missing"] == 0 && status["chunks"]["total"] == 6)
     })?;
     read_all(&mount, 3)?;
     cluster.finish([mount])
@@ -345,37 +525,69 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
 
 fn repairs(cluster: &Cluster) -> Result<u64> {
     let events = events(cluster, "repair-progress")?;
-    Ok(events.iter().filter_map(|event| event["fields"]["chunks"].as_u64()).sum())
+    Ok(events
+        .iter()
+        .filter_map(|event| event["fields"]["chunks"].as_u64())
+        .sum())
 }
 
 #[test]
 fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()> {
     // If another node were suspect for a moment, there would be something to repair.
-    let builder = Cluster::builder().storages(4).faults().meta_flag("--suspect", "5s").meta_flag("--dead", "8s");
+    let builder = Cluster::builder()
+        .storages(4)
+        .faults()
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s");
     let mut cluster = builder.start()?;
     let mut mount = cluster.mount()?;
     store(&mount, 9)?;
     cluster.wait_healthy()?;
     let before = repairs(&cluster)?;
     let long = cluster.dfsctl(&["node", "maintenance", "storage-1", "--for", "25h"])?;
-    ensure!(long.code == 2 && long.stderr.contains("within 24 h"), "{long:?}");
-    let tried = cluster.dfsctl(&["node", "maintenance", "storage-1", "--for", "25h", "--dry-run"])?;
-    ensure!((tried.code, &tried.stderr) == (long.code, &long.stderr), "a dry run ends as the command would: {tried:?}");
+    ensure!(
+        long.code == 2 && long.stderr.contains("within 24 h"),
+        "{long:?}"
+    );
+    let tried = cluster.dfsctl(&[
+        "node",
+        "maintenance",
+        "storage-1",
+        "--for",
+        "25h",
+        "--dry-run",
+    ])?;
+    ensure!(
+        (tried.code, &tried.stderr) == (long.code, &long.stderr),
+        "a dry run ends as the command would: {tried:?}"
+    );
     let words = cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "10m"])?;
-    ensure!(words.contains("storage-1 is in maintenance until 2"), "{words}");
+    ensure!(
+        words.contains("storage-1 is in maintenance until 2"),
+        "{words}"
+    );
     let words = cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
-    ensure!(words.contains("`dfsctl node maintenance storage-1 --end`"), "{words}");
+    ensure!(
+        words.contains("`dfsctl node maintenance storage-1 --end`"),
+        "{words}"
+    );
     cluster.kill("storage-1")?;
-    let dead_ms = cluster.status()?["settings"]["dead_ms"].as_u64().context("dead_ms")?;
+    let dead_ms = cluster.status()?["settings"]["dead_ms"]
+        .as_u64()
+        .context("dead_ms")?;
     wait::until("it is silent for longer than the dead are", || {
         node(&cluster, "storage-1").is_ok_and(|node| node["silent_ms"].as_u64() > Some(dead_ms * 2))
     })?;
     let silent = node(&cluster, "storage-1")?;
-    ensure!(silent["state"] == "suspect" && silent["admin"] == "maintenance", "{silent}");
+    ensure!(
+        silent["state"] == "suspect" && silent["admin"] == "maintenance",
+        "{silent}"
+    );
     // `status` exits with 0, because the administrator expects this silence.
     let words = cluster.dfsctl_ok(&["status"])?;
     ensure!(
-        words.contains("storage-1 is in maintenance until 2") && words.contains("SUSPECT (maintenance)"),
+        words.contains("storage-1 is in maintenance until 2")
+            && words.contains("SUSPECT (maintenance)"),
         "{words}"
     );
     mount.remount()?;
@@ -390,7 +602,10 @@ fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()>
     until_state(&cluster, "storage-1", "alive")?;
     ensure!(repairs(&cluster)? == before, "nothing was to be copied");
     let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
-    ensure!(status["over_replicated"] == 0 && status["lacking"]["copies"] == 0, "{status}");
+    ensure!(
+        status["over_replicated"] == 0 && status["lacking"]["copies"] == 0,
+        "{status}"
+    );
 
     // The maintenance ends while the node is away.
     cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "4s"])?;
@@ -398,10 +613,18 @@ fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()>
     until_state(&cluster, "storage-1", "dead")?;
     refused(&cluster, &["node", "drain", "storage-1", "--dry-run"])?;
     cluster.wait_healthy()?;
-    wait::until("what it had is copied", || repairs(&cluster).is_ok_and(|count| count > before))?;
+    wait::until("what it had is copied", || {
+        repairs(&cluster).is_ok_and(|count| count > before)
+    })?;
     let ended = events(&cluster, "maintenance-ended")?;
-    let reasons: Vec<_> = ended.iter().filter_map(|event| event["fields"]["reason"].as_str()).collect();
-    ensure!(reasons == ["an administrator ended it", "its time is over"], "{reasons:?}");
+    let reasons: Vec<_> = ended
+        .iter()
+        .filter_map(|event| event["fields"]["reason"].as_str())
+        .collect();
+    ensure!(
+        reasons == ["an administrator ended it", "its time is over"],
+        "{reasons:?}"
+    );
     cluster.start("storage-1")?;
     cluster.wait_alive(4)?;
     read_all(&mount, 10)?;
@@ -415,10 +638,21 @@ fn store_one(mount: &Mount, i: u64) -> Result<()> {
 /// An empty node joins full ones. Files are written, and a storage node and a leader die, but nothing is lost.
 #[test]
 fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
-    let builder = Cluster::builder().metas(3).storages(4).faults().meta_flag("--trim-grace", "1s");
+    let builder = Cluster::builder()
+        .metas(3)
+        .storages(4)
+        .faults()
+        .meta_flag("--trim-grace", "1s");
     let builder = builder.meta_flag("--inventory-delay", "1s");
     let mut cluster = builder.meta_flag("--trash-retention", "0s").describe()?;
-    for name in ["meta-1", "meta-2", "meta-3", "storage-1", "storage-2", "storage-3"] {
+    for name in [
+        "meta-1",
+        "meta-2",
+        "meta-3",
+        "storage-1",
+        "storage-2",
+        "storage-3",
+    ] {
         cluster.start(name)?;
     }
     cluster.wait_alive(3)?;
@@ -433,26 +667,42 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
         cluster.start("storage-4")?;
         cluster.wait_alive(4)?;
     }
-    wait::until("it is avoided", || events(&cluster, "node-flapping").is_ok_and(|found| !found.is_empty()))?;
+    wait::until("it is avoided", || {
+        events(&cluster, "node-flapping").is_ok_and(|found| !found.is_empty())
+    })?;
     let status = |cluster: &Cluster| -> Result<Value> {
-        Ok(serde_json::from_str(&cluster.dfsctl_ok(&["rebalance", "status", "--json"])?)?)
+        Ok(serde_json::from_str(&cluster.dfsctl_ok(&[
+            "rebalance",
+            "status",
+            "--json",
+        ])?)?)
     };
     let before = status(&cluster)?;
-    ensure!(before["running"] == false && before["even"] == false && before["started_ns"] == 0, "{before}");
+    ensure!(
+        before["running"] == false && before["even"] == false && before["started_ns"] == 0,
+        "{before}"
+    );
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "16M"])?;
     cluster.dfsctl_ok(&["rebalance", "start"])?;
-    wait::until("some chunks have moved", || status(&cluster).is_ok_and(|status| status["chunks"].as_u64() > Some(0)))?;
+    wait::until("some chunks have moved", || {
+        status(&cluster).is_ok_and(|status| status["chunks"].as_u64() > Some(0))
+    })?;
     let some = status(&cluster)?;
-    ensure!(some["running"] == true && some["even"] == false, "a quarter of 16 MiB/s moves 50 MiB in no time: {some}");
+    ensure!(
+        some["running"] == true && some["even"] == false,
+        "a quarter of 16 MiB/s moves 50 MiB in no time: {some}"
+    );
 
     // While the new node is silent, the others are evenly filled among themselves. The rebalance must not end because
     // of this.
     cluster.stop("storage-4")?;
     wait::until("it is missed", || {
         cluster.status().is_ok_and(|status| {
-            status["nodes"]
-                .as_array()
-                .is_some_and(|nodes| nodes.iter().any(|n| n["name"] == "storage-4" && n["state"] == "suspect"))
+            status["nodes"].as_array().is_some_and(|nodes| {
+                nodes
+                    .iter()
+                    .any(|n| n["name"] == "storage-4" && n["state"] == "suspect")
+            })
         })
     })?;
     cluster.start("storage-4")?;
@@ -462,22 +712,33 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
 
     // A stopped rebalance continues when it is started again. A new leader continues it automatically.
     let text = cluster.dfsctl_ok(&["rebalance", "stop"])?;
-    ensure!(text.starts_with("not running; the last one ended at "), "{text}");
+    ensure!(
+        text.starts_with("not running; the last one ended at "),
+        "{text}"
+    );
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
     cluster.dfsctl_ok(&["rebalance", "start"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     wait::until("all nodes are even", || {
         status(&cluster).is_ok_and(|status| status["running"] == false && status["even"] == true)
     })?;
     cluster.start(&leader)?;
-    ensure!(events(&cluster, "rebalance-started")?.len() == 2 && events(&cluster, "rebalance-stopped")?.len() == 1);
+    ensure!(
+        events(&cluster, "rebalance-started")?.len() == 2
+            && events(&cluster, "rebalance-stopped")?.len() == 1
+    );
     ensure!(events(&cluster, "rebalance-done")?.len() == 1);
     let after = status(&cluster)?;
     let held = |name: &str| -> Result<u64> {
         let nodes = after["nodes"].as_array().context("nodes")?;
-        let node = nodes.iter().find(|node| node["name"] == name).context("in service")?;
+        let node = nodes
+            .iter()
+            .find(|node| node["name"] == name)
+            .context("in service")?;
         node["bytes"].as_u64().context("bytes")
     };
     // 12 files of 1.5 chunks, three copies, four nodes.
@@ -495,7 +756,9 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     let mut repair = Value::Null;
     let none_too_many = wait::until("no copy is one too many", || {
         let said = cluster.dfsctl_ok(&["repair", "status", "--json"]).ok();
-        repair = said.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        repair = said
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default();
         repair["over_replicated"] == 0
     });
     none_too_many.with_context(|| repair.to_string())?;
@@ -504,7 +767,9 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     let mut fsck = Value::Null;
     let only_wanted = wait::until("only the wanted copies are left", || {
         let said = cluster.dfsctl_ok(&["fsck", "--verify", "--json"]).ok();
-        fsck = said.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        fsck = said
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default();
         fsck["files"] == 12 && fsck["copies"] == 24 * 3
     });
     only_wanted.with_context(|| fsck.to_string())?;
@@ -514,10 +779,15 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
 /// All copies are in one rack when another one is added, and later the nodes get other racks.
 #[test]
 fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
-    let builder = Cluster::builder().storages(5).faults().meta_flag("--trim-grace", "1s");
+    let builder = Cluster::builder()
+        .storages(5)
+        .faults()
+        .meta_flag("--trim-grace", "1s");
     let mut cluster = builder.meta_flag("--trash-retention", "0s").describe()?;
     for i in 1..=5 {
-        cluster.node(&format!("storage-{i}")).set_flag("--rack", if i < 4 { "a" } else { "b" });
+        cluster
+            .node(&format!("storage-{i}"))
+            .set_flag("--rack", if i < 4 { "a" } else { "b" });
     }
     for name in ["meta-1", "storage-1", "storage-2", "storage-3"] {
         cluster.start(name)?;
@@ -526,20 +796,31 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
     let mount = cluster.mount()?;
     store(&mount, 6)?;
     cluster.wait_healthy()?;
-    let badly_spread = |cluster: &Cluster| cluster.status().ok()?["badly_spread"]["chunks"].as_u64();
-    wait::until("one rack is as good as it gets", || badly_spread(&cluster) == Some(0))?;
+    let badly_spread =
+        |cluster: &Cluster| cluster.status().ok()?["badly_spread"]["chunks"].as_u64();
+    wait::until("one rack is as good as it gets", || {
+        badly_spread(&cluster) == Some(0)
+    })?;
 
     cluster.start("storage-4")?;
     cluster.start("storage-5")?;
     cluster.wait_alive(5)?;
-    wait::until("all chunks could be in two racks", || badly_spread(&cluster) == Some(12))?;
+    wait::until("all chunks could be in two racks", || {
+        badly_spread(&cluster) == Some(12)
+    })?;
     let words = cluster.dfsctl_ok(&["status"])?;
-    ensure!(words.contains("12 chunks are closer together") && words.contains("`dfsctl rebalance start`"), "{words}");
+    ensure!(
+        words.contains("12 chunks are closer together")
+            && words.contains("`dfsctl rebalance start`"),
+        "{words}"
+    );
     let spread = |cluster: &Cluster| -> Result<()> {
         cluster.dfsctl_ok(&["rebalance", "start"])?;
         wait::until("the rebalance ends", || {
             let status = cluster.dfsctl_ok(&["rebalance", "status", "--json"]).ok();
-            let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+            let status: Value = status
+                .and_then(|text| serde_json::from_str(&text).ok())
+                .unwrap_or_default();
             status["running"] == false && status["badly_spread"]["chunks"] == 0
         })
     };
@@ -552,13 +833,19 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
         cluster.start(name)?;
         cluster.wait_alive(5)?;
     }
-    wait::until("some chunks are not in all three racks", || badly_spread(&cluster) > Some(0))?;
+    wait::until("some chunks are not in all three racks", || {
+        badly_spread(&cluster) > Some(0)
+    })?;
     spread(&cluster)?;
     cluster.wait_healthy()?;
     // Only one node is in rack b, so it has a copy of every chunk.
     wait::until("every chunk is in each rack", || {
-        cluster.chunk_files("storage-4").is_ok_and(|files| files.len() == 12)
-            && cluster.count_chunk_files().is_ok_and(|count| count == 12 * 3)
+        cluster
+            .chunk_files("storage-4")
+            .is_ok_and(|files| files.len() == 12)
+            && cluster
+                .count_chunk_files()
+                .is_ok_and(|count| count == 12 * 3)
     })?;
     read_all(&mount, 6)?;
     cluster.finish([mount])

@@ -35,13 +35,21 @@ fn make_tree(dir: &Path) -> Result<()> {
 }
 
 fn copy(from: &Path, to: &Path) -> Result<Child> {
-    Command::new("cp").arg("-a").arg(from).arg(to).spawn().context("cp")
+    Command::new("cp")
+        .arg("-a")
+        .arg(from)
+        .arg(to)
+        .spawn()
+        .context("cp")
 }
 
 /// Waits until the copy is in progress, but far from finished.
 fn until_under_way(copy: &mut Child, to: &Path) -> Result<()> {
     wait::until("the copy is under way", || to.join("d2/f5").exists())?;
-    ensure!(copy.try_wait()?.is_none(), "the copy was over before the kill");
+    ensure!(
+        copy.try_wait()?.is_none(),
+        "the copy was over before the kill"
+    );
     Ok(())
 }
 
@@ -51,8 +59,13 @@ fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
     while !stop.load(Ordering::Relaxed) {
         for d in 0..10 {
             for name in ["f1", "f33", "large"] {
-                let (want, got) = (source.join(format!("d{d}/{name}")), copy.join(format!("d{d}/{name}")));
-                ensure!(fs::read(&want)? == fs::read(&got).with_context(|| got.display().to_string())?, "{got:?}");
+                let want = source.join(format!("d{d}/{name}"));
+                let got = copy.join(format!("d{d}/{name}"));
+                ensure!(
+                    fs::read(&want)?
+                        == fs::read(&got).with_context(|| got.display().to_string())?,
+                    "{got:?}"
+                );
             }
         }
         rounds += 1;
@@ -83,7 +96,9 @@ fn survive(cluster: &mut Cluster, mount: &mut Mount, faults: [Fault<'_>; 2]) -> 
         let outcome = during_reads(cluster);
         let begun = Instant::now();
         // Continue reading for a while after the fault, including files that have not been read before.
-        wait::until("read on", || begun.elapsed() > Duration::from_secs(5) || reader.is_finished())?;
+        wait::until("read on", || {
+            begun.elapsed() > Duration::from_secs(5) || reader.is_finished()
+        })?;
         stop.store(true, Ordering::Relaxed);
         let rounds = reader.join().expect("reader does not panic")?;
         ensure!(rounds > 0, "the loop never came round");
@@ -99,7 +114,9 @@ fn the_metadata_leader_dies_during_copy_and_reads() -> Result<()> {
     let mut kill_leader = |cluster: &mut Cluster| -> Result<()> {
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
-        wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+        wait::until("another leader", || {
+            cluster.leader().is_ok_and(|new| new != leader)
+        })?;
         cluster.start(&leader)
     };
     let mut again = kill_leader;
@@ -141,11 +158,19 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
     }
 
     // A follower that is away falls behind with every write, and `status` shows that.
-    let follower = if cluster.leader()? == "meta-1" { "meta-2" } else { "meta-1" };
+    let follower = if cluster.leader()? == "meta-1" {
+        "meta-2"
+    } else {
+        "meta-1"
+    };
     cluster.kill(follower)?;
     let lag = || {
         let status = cluster.status().ok()?;
-        status["meta"]["members"].as_array()?.iter().find(|member| member["name"] == follower)?["lag"].as_u64()
+        status["meta"]["members"]
+            .as_array()?
+            .iter()
+            .find(|member| member["name"] == follower)?["lag"]
+            .as_u64()
     };
     let before = wait::until_some("its lag is told", lag)?;
     files::write(&mount.join("missed"), b"z")?;
@@ -158,8 +183,14 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
 fn until_all_follow(cluster: &Cluster) -> Result<()> {
     wait::until("the killed node follows again", || {
         cluster.status().is_ok_and(|status| {
-            let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
-            members.len() == 3 && members.iter().all(|member| member["reachable"] == true && member["lag"] == 0)
+            let members = status["meta"]["members"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
+            members.len() == 3
+                && members
+                    .iter()
+                    .all(|member| member["reachable"] == true && member["lag"] == 0)
         })
     })
 }
@@ -176,8 +207,13 @@ fn without_storage_nodes_a_write_fails_in_time_and_df_answers() -> Result<()> {
     let errno = files::errno(files::write(&mount.join("f"), &files::noise(1, CHUNK + 1)));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
     ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
-    files::sh("timeout 30 df \"$1\" && timeout 30 ls \"$1\"", &[mount.path()])?;
-    wait::until("nothing half visible", || fs::metadata(mount.join("f")).is_err())?;
+    files::sh(
+        "timeout 30 df \"$1\" && timeout 30 ls \"$1\"",
+        &[mount.path()],
+    )?;
+    wait::until("nothing half visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
     cluster.start_all()?;
     files::write(&mount.join("f"), b"works again")?;
     ensure!(fs::read(mount.join("f"))? == b"works again");
@@ -196,8 +232,13 @@ fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
     let errno = files::errno(files::write(&mount.join("f"), b"y"));
     ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
     ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
-    wait::until("nothing half visible", || fs::metadata(mount.join("f")).is_err())?;
-    ensure!(fs::read(mount.join("before"))? == b"x", "one copy is enough to read");
+    wait::until("nothing half visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
+    ensure!(
+        fs::read(mount.join("before"))? == b"x",
+        "one copy is enough to read"
+    );
     cluster.start_all()?;
     files::write(&mount.join("f"), b"y")?;
     cluster.finish([mount])
@@ -206,25 +247,40 @@ fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
 #[test]
 fn a_file_whose_bytes_are_out_of_reach_is_not_acknowledged() -> Result<()> {
     // A node that is suspect when a chunk is placed gets no copy.
-    let mut cluster = Cluster::builder().meta_flag("--suspect", "5s").meta_flag("--dead", "8s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s")
+        .faults()
+        .start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     let bytes = files::noise(1, 3 * CHUNK);
     let mut writer = files::start_writer(&mount.join("f"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
     // The chunks are stored while the file is still open. Then every node that holds them dies.
     input.write_all(&bytes)?;
-    wait::until("every copy is stored", || cluster.count_chunk_files().is_ok_and(|count| count == 9))?;
+    wait::until("every copy is stored", || {
+        cluster.count_chunk_files().is_ok_and(|count| count == 9)
+    })?;
     for node in ["storage-1", "storage-2", "storage-3"] {
         cluster.kill(node)?;
     }
     wait::until("all are found dead", || {
-        cluster.status().is_ok_and(|status| status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_dead)))
+        cluster.status().is_ok_and(|status| {
+            status["nodes"]
+                .as_array()
+                .is_some_and(|nodes| nodes.iter().all(is_dead))
+        })
     })?;
     drop(input);
     let said = writer.wait_with_output()?;
     let text = String::from_utf8_lossy(&said.stderr);
-    ensure!(!said.status.success() && text.contains("Input/output error"), "{said:?}");
-    wait::until("nothing of it is visible", || fs::metadata(mount.join("f")).is_err())?;
+    ensure!(
+        !said.status.success() && text.contains("Input/output error"),
+        "{said:?}"
+    );
+    wait::until("nothing of it is visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
     cluster.start_all()?;
     files::write(&mount.join("f"), &bytes)?;
     cluster.finish([mount])
@@ -245,10 +301,15 @@ fn without_metadata_the_mount_answers_with_an_error_and_recovers() -> Result<()>
     let errno = files::errno(fs::metadata(mount.join("unknown")));
     ensure!(errno == libc::EIO, "errno {errno}");
     ensure!(begun.elapsed() < IN_TIME, "{:?}", begun.elapsed());
-    let answer = files::sh("timeout 60 df \"$1\" >/dev/null 2>&1; test $? -ne 124 && echo answered", &[mount.path()])?;
+    let answer = files::sh(
+        "timeout 60 df \"$1\" >/dev/null 2>&1; test $? -ne 124 && echo answered",
+        &[mount.path()],
+    )?;
     ensure!(answer == "answered\n");
     cluster.start_all()?;
-    wait::until("the mount works again", || files::write(&mount.join("g"), b"g").is_ok())?;
+    wait::until("the mount works again", || {
+        files::write(&mount.join("g"), b"g").is_ok()
+    })?;
     ensure!(fs::read(mount.join("f"))? == bytes);
     cluster.finish([mount])
 }
@@ -267,8 +328,12 @@ fn a_file_that_could_not_be_written_leaves_no_name() -> Result<()> {
         ensure!(files::errno(File::create(mount.join(name))) == libc::EIO);
     }
     cluster.start_all()?;
-    wait::until("the mount works again", || files::write(&mount.join("kept"), b"x").is_ok())?;
-    wait::until("a directory without the others", || files::names(mount.path()).is_ok_and(|names| names == ["kept"]))?;
+    wait::until("the mount works again", || {
+        files::write(&mount.join("kept"), b"x").is_ok()
+    })?;
+    wait::until("a directory without the others", || {
+        files::names(mount.path()).is_ok_and(|names| names == ["kept"])
+    })?;
     cluster.finish([mount])
 }
 
@@ -329,7 +394,8 @@ fn acknowledged_files_survive_the_death_of_everything_at_any_moment() -> Result<
         cluster.start_all()?;
         mount.start_again()?;
         for i in 0..acknowledged {
-            let got = fs::read(mount.join(format!("f{i}"))).with_context(|| format!("f{i} was acknowledged"))?;
+            let got = fs::read(mount.join(format!("f{i}")))
+                .with_context(|| format!("f{i} was acknowledged"))?;
             ensure!(got == files::noise(i, 20_000), "f{i}");
         }
     }
@@ -356,7 +422,11 @@ fn a_frozen_storage_node_delays_but_does_not_stop_work() -> Result<()> {
 
 #[test]
 fn damaged_bytes_on_disk_are_never_returned() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().expect_log("corrupt").expect_log("checksum").start()?;
+    let mut cluster = Cluster::builder()
+        .faults()
+        .expect_log("corrupt")
+        .expect_log("checksum")
+        .start()?;
     let mut mount = cluster.mount()?;
     let bytes = files::noise(1, 2 * CHUNK);
     files::write(&mount.join("f"), &bytes)?;
@@ -372,6 +442,9 @@ fn damaged_bytes_on_disk_are_never_returned() -> Result<()> {
     }
     files::sh("sync; echo 3 > /proc/sys/vm/drop_caches || true", &[])?;
     mount.start_again()?;
-    ensure!(fs::read(mount.join("f"))? == bytes, "the good copy is found");
+    ensure!(
+        fs::read(mount.join("f"))? == bytes,
+        "the good copy is found"
+    );
     cluster.finish([mount])
 }

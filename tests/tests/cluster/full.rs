@@ -24,19 +24,27 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     let mut mount = cluster.mount_with("timeout=5s")?;
     let kept = files::noise(1, 3 * CHUNK);
     files::write(&mount.join("kept"), &kept)?;
-    let errno = files::errno(files::write(&mount.join("too-large"), &files::noise(2, 20 * CHUNK)));
+    let errno = files::errno(files::write(
+        &mount.join("too-large"),
+        &files::noise(2, 20 * CHUNK),
+    ));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
     let gone = || fs::metadata(mount.join("too-large")).is_err();
     wait::until("nothing half visible", gone)?;
     // The old version stays intact if its replacement does not fit.
-    let errno = files::errno(files::write(&mount.join("kept"), &files::noise(3, 20 * CHUNK)));
+    let errno = files::errno(files::write(
+        &mount.join("kept"),
+        &files::noise(3, 20 * CHUNK),
+    ));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
     ensure!(fs::read(mount.join("kept"))? == kept);
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["kept"]);
     ensure!(fs::read(mount.join("kept"))? == kept);
     // What the failed writes stored is garbage. Its space is freed automatically.
-    wait::until("there is space again", || files::write(&mount.join("fits"), &files::noise(4, 3 * CHUNK)).is_ok())?;
+    wait::until("there is space again", || {
+        files::write(&mount.join("fits"), &files::noise(4, 3 * CHUNK)).is_ok()
+    })?;
     // The remains of a failed write are deleted a while later, which makes room for another one.
     let mut names = 0..;
     let mut is_refused = false;
@@ -47,7 +55,11 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
         is_refused && full.is_ok_and(|full| full.code == 5 && full.stdout.contains("writes fail"))
     })?;
     fs::remove_file(mount.join("fits"))?;
-    wait::until("the trash makes room", || cluster.dfsctl(&["status"]).is_ok_and(|status| status.code == 0))?;
+    wait::until("the trash makes room", || {
+        cluster
+            .dfsctl(&["status"])
+            .is_ok_and(|status| status.code == 0)
+    })?;
     cluster.finish([mount])
 }
 
@@ -96,12 +108,18 @@ fn a_metadata_node_goes_on_after_its_disk_was_full() -> Result<()> {
 
 #[test]
 fn deleted_files_give_their_space_back() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--gc-grace", "1s").meta_flag("--trash-retention", "0").start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--gc-grace", "1s")
+        .meta_flag("--trash-retention", "0")
+        .start()?;
     let mount = cluster.mount()?;
     let used = |cluster: &Cluster| -> u64 {
         let status = cluster.status().unwrap_or_default();
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-        nodes.iter().filter_map(|node| node["used_bytes"].as_u64()).sum()
+        nodes
+            .iter()
+            .filter_map(|node| node["used_bytes"].as_u64())
+            .sum()
     };
     let before = used(&cluster);
     let size = 6 * CHUNK as u64;
@@ -147,11 +165,16 @@ fn a_file_whose_writes_have_failed_can_be_emptied_while_it_is_open() -> Result<(
     files::write(&path, b"begins\n")?;
     // Like a daemon that keeps its log open.
     let mut log = fs::OpenOptions::new().append(true).open(&path)?;
-    let filled = (0..20).try_for_each(|turn| log.write_all(&files::noise(turn, CHUNK)).and_then(|()| log.sync_all()));
+    let filled = (0..20).try_for_each(|turn| {
+        log.write_all(&files::noise(turn, CHUNK))
+            .and_then(|()| log.sync_all())
+    });
     ensure!(files::errno(filled) == libc::ENOSPC);
     files::write(&path, b"").context("it can be emptied")?;
     ensure!(fs::read(&path)?.is_empty());
-    wait::until("what it had is freed", || files::write(&path, b"anew\n").is_ok())?;
+    wait::until("what it had is freed", || {
+        files::write(&path, b"anew\n").is_ok()
+    })?;
     ensure!(fs::read(&path)? == b"anew\n");
     log.write_all(b"goes on\n")?;
     log.sync_all()?;
@@ -178,10 +201,19 @@ fn restored_beside_a_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
     mount.kill()?;
     cluster.stop(FULL)?;
     cluster.kill("meta-1")?;
-    let (data, address) = (cluster.data_dir("meta-1"), cluster.meta_address(1));
+    let data = cluster.data_dir("meta-1");
+    let address = cluster.meta_address(1);
     fs::remove_dir_all(&data)?;
     let data = data.display().to_string();
-    let args = ["restore", "--from", &backup, "--data-dir", &data, "--advertise", &address];
+    let args = [
+        "restore",
+        "--from",
+        &backup,
+        "--data-dir",
+        &data,
+        "--advertise",
+        &address,
+    ];
     let restored = cluster::run(&bins::path("dfs-meta")?, &args)?;
     ensure!(restored.code == 0, "{restored:?}");
     let storage = cluster.data_dir(FULL);
@@ -200,7 +232,8 @@ fn restored_beside_a_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
 const FULL: &str = "storage-1";
 
 fn knows_the_restore(cluster: &Cluster) -> bool {
-    fs::read_to_string(cluster.data_dir(FULL).join("IDENTITY")).is_ok_and(|identity| !identity.contains("epoch = 0"))
+    fs::read_to_string(cluster.data_dir(FULL).join("IDENTITY"))
+        .is_ok_and(|identity| !identity.contains("epoch = 0"))
 }
 
 #[test]
@@ -215,8 +248,12 @@ fn a_full_storage_node_goes_on_after_a_restore() -> Result<()> {
 #[test]
 fn a_storage_node_without_a_free_block_serves_what_it_has_after_a_restore() -> Result<()> {
     let (mut cluster, mount) = restored_beside_a_full_disk("")?;
-    wait::until("it says so", || logs::tail(&cluster.log(FULL), 200).contains("no data directory has space"))?;
-    ["storage-2", "storage-3"].into_iter().try_for_each(|other| cluster.kill(other))?;
+    wait::until("it says so", || {
+        logs::tail(&cluster.log(FULL), 200).contains("no data directory has space")
+    })?;
+    ["storage-2", "storage-3"]
+        .into_iter()
+        .try_for_each(|other| cluster.kill(other))?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
     ensure!(!knows_the_restore(&cluster));
     cluster.disk(FULL)?.free()?;

@@ -26,7 +26,10 @@ fn a_program_that_starts_another_while_it_writes_goes_on() -> Result<()> {
         // The child inherits the descriptor, which is closed during execve.
         let mut file = fs::OpenOptions::new().append(true).open(mount.join("f"))?;
         file.write_all(b"x")?;
-        ensure!(Command::new("true").process_group(0).status()?.success(), "turn {turn}");
+        ensure!(
+            Command::new("true").process_group(0).status()?.success(),
+            "turn {turn}"
+        );
         file.write_all(b"y")?;
         files::close(file)?;
     }
@@ -66,10 +69,15 @@ fn close_of_a_duplicate_publishes_and_writes_go_on() -> Result<()> {
     let mut file = File::create(&path)?;
     file.write_all(b"first ")?;
     files::close(file.try_clone()?)?;
-    ensure!(fs::read(other.join("f"))? == b"first ", "the close of a duplicate is a close");
+    ensure!(
+        fs::read(other.join("f"))? == b"first ",
+        "the close of a duplicate is a close"
+    );
     file.write_all(b"second")?;
     files::close(file)?;
-    wait::until("the second close is visible", || fs::read(other.join("f")).is_ok_and(|b| b == b"first second"))?;
+    wait::until("the second close is visible", || {
+        fs::read(other.join("f")).is_ok_and(|b| b == b"first second")
+    })?;
     cluster.finish([mount, other])
 }
 
@@ -121,11 +129,22 @@ fn a_writer_killed_by_a_signal_publishes_nothing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount_with("killed=discard")?;
     files::write(&mount.join("old"), b"whole old content")?;
-    for (name, signal) in [("new", libc::SIGKILL), ("old", libc::SIGKILL), ("terminated", libc::SIGTERM)] {
-        write_until_killed(">", &mount.join(name), &files::noise(1, CHUNK + 100_000), signal)?;
+    for (name, signal) in [
+        ("new", libc::SIGKILL),
+        ("old", libc::SIGKILL),
+        ("terminated", libc::SIGTERM),
+    ] {
+        write_until_killed(
+            ">",
+            &mount.join(name),
+            &files::noise(1, CHUNK + 100_000),
+            signal,
+        )?;
     }
     // The file is released only after the process has died.
-    wait::until("no new name appears", || files::names(mount.path()).is_ok_and(|names| names == ["old"]))?;
+    wait::until("no new name appears", || {
+        files::names(mount.path()).is_ok_and(|names| names == ["old"])
+    })?;
     ensure!(fs::read(mount.join("old"))? == b"whole old content");
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["old"]);
@@ -144,9 +163,16 @@ fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
                   print(flush=True)";
     for turn in 0..5 {
         let mut python = Command::new("python3");
-        python.args(["-c", script]).arg(mount.join(format!("f{turn}"))).stdout(Stdio::piped());
+        python
+            .args(["-c", script])
+            .arg(mount.join(format!("f{turn}")))
+            .stdout(Stdio::piped());
         let mut program = python.spawn()?;
-        program.stdout.as_mut().context("stdout")?.read_exact(&mut [0])?;
+        program
+            .stdout
+            .as_mut()
+            .context("stdout")?
+            .read_exact(&mut [0])?;
         dfs_tests::process::send(program.id(), libc::SIGKILL)?;
         program.wait()?;
     }
@@ -158,13 +184,16 @@ fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
 #[test]
 fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (mount, other) = (cluster.mount_with("killed=discard")?, cluster.mount()?);
+    let mount = cluster.mount_with("killed=discard")?;
+    let other = cluster.mount()?;
     let mut lines = String::new();
     for signal in [libc::SIGTERM, libc::SIGKILL] {
         let line = format!("before signal {signal}\n");
         write_until_killed(">>", &mount.join("log"), line.as_bytes(), signal)?;
         lines.push_str(&line);
-        wait::until("others see the line", || fs::read(other.join("log")).is_ok_and(|log| log == lines.as_bytes()))?;
+        wait::until("others see the line", || {
+            fs::read(other.join("log")).is_ok_and(|log| log == lines.as_bytes())
+        })?;
     }
     cluster.finish([mount, other])
 }
@@ -172,10 +201,13 @@ fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
 #[test]
 fn with_killed_keep_everything_that_a_killed_program_has_written_is_kept() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (mount, other) = (cluster.mount()?, cluster.mount()?);
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
     files::write(&mount.join("f"), b"old content")?;
     write_until_killed("1<>", &mount.join("f"), b"new", libc::SIGKILL)?;
-    wait::until("others see it", || fs::read(other.join("f")).is_ok_and(|content| content == b"new content"))?;
+    wait::until("others see it", || {
+        fs::read(other.join("f")).is_ok_and(|content| content == b"new content")
+    })?;
     cluster.finish([mount, other])
 }
 
@@ -183,11 +215,17 @@ fn with_killed_keep_everything_that_a_killed_program_has_written_is_kept() -> Re
 /// more, with the file open and incomplete.
 fn write_until_killed(redirection: &str, path: &Path, bytes: &[u8], signal: i32) -> Result<()> {
     let script = format!("exec cat {redirection} \"$1\"");
-    let mut program = Command::new("sh").args(["-c", &script, "sh"]).arg(path).stdin(Stdio::piped()).spawn()?;
+    let mut program = Command::new("sh")
+        .args(["-c", &script, "sh"])
+        .arg(path)
+        .stdin(Stdio::piped())
+        .spawn()?;
     let mut input = program.stdin.take().context("stdin")?;
     input.write_all(bytes)?;
     let pid = program.id();
-    wait::until("cat has written it all", || written(pid) >= bytes.len() as u64)?;
+    wait::until("cat has written it all", || {
+        written(pid) >= bytes.len() as u64
+    })?;
     dfs_tests::process::send(pid, signal)?;
     program.wait()?;
     Ok(())
@@ -196,12 +234,17 @@ fn write_until_killed(redirection: &str, path: &Path, bytes: &[u8], signal: i32)
 /// Number of bytes that a process has passed to write(2) so far.
 fn written(pid: u32) -> u64 {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).unwrap_or(0)
+    io.lines()
+        .find_map(|line| line.strip_prefix("wchar: ")?.parse().ok())
+        .unwrap_or(0)
 }
 
 #[test]
 fn a_reader_keeps_its_version_when_the_path_is_replaced_or_removed() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--gc-grace", "1s").meta_flag("--trash-retention", "0").start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--gc-grace", "1s")
+        .meta_flag("--trash-retention", "0")
+        .start()?;
     let mount = cluster.mount()?;
     let writer = cluster.mount()?;
     let old = files::noise(1, 3 * CHUNK);
@@ -223,7 +266,10 @@ fn a_reader_keeps_its_version_when_the_path_is_replaced_or_removed() -> Result<(
     for (which, mut file) in open.into_iter().enumerate() {
         let mut rest = Vec::new();
         file.read_to_end(&mut rest)?;
-        ensure!(rest == old[1000..], "reader {which} goes on with its version");
+        ensure!(
+            rest == old[1000..],
+            "reader {which} goes on with its version"
+        );
     }
     ensure!(fs::read(writer.join("replaced"))? == b"new");
     ensure!(fs::read(writer.join("truncated"))? == b"short");
@@ -237,11 +283,13 @@ fn unlink_and_rename_over_an_open_file_on_one_mount() -> Result<()> {
     let old = files::noise(5, CHUNK + 5);
     files::write(&mount.join("a"), &old)?;
     files::write(&mount.join("b"), &old)?;
-    let (mut a, mut b) = (File::open(mount.join("a"))?, File::open(mount.join("b"))?);
+    let mut a = File::open(mount.join("a"))?;
+    let mut b = File::open(mount.join("b"))?;
     fs::remove_file(mount.join("a"))?;
     files::write(&mount.join("c"), b"other")?;
     fs::rename(mount.join("c"), mount.join("b"))?;
-    let (mut from_a, mut from_b) = (Vec::new(), Vec::new());
+    let mut from_a = Vec::new();
+    let mut from_b = Vec::new();
     a.read_to_end(&mut from_a)?;
     b.read_to_end(&mut from_b)?;
     ensure!(from_a == old && from_b == old);
@@ -253,7 +301,10 @@ fn unlink_and_rename_over_an_open_file_on_one_mount() -> Result<()> {
 
 #[test]
 fn a_file_opened_for_reading_before_its_writer_closes_it_outlives_its_name() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--gc-grace", "1s").meta_flag("--trash-retention", "0").start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--gc-grace", "1s")
+        .meta_flag("--trash-retention", "0")
+        .start()?;
     let mount = cluster.mount()?;
     let content = files::noise(6, CHUNK + 5);
     // As shells do for a here-document.
@@ -265,7 +316,9 @@ fn a_file_opened_for_reading_before_its_writer_closes_it_outlives_its_name() -> 
         files::close(writer)?;
         fs::remove_file(&path)?;
         let mut read = Vec::new();
-        reader.read_to_end(&mut read).with_context(|| format!("turn {turn}"))?;
+        reader
+            .read_to_end(&mut read)
+            .with_context(|| format!("turn {turn}"))?;
         ensure!(read == content, "turn {turn}: {} bytes", read.len());
     }
     cluster.finish([mount])
@@ -285,12 +338,17 @@ fn exclusive_create_on_two_mounts_has_one_winner() -> Result<()> {
                         Ok(_) => {
                             wins.fetch_add(1, Ordering::Relaxed);
                         }
-                        Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EEXIST), "{error}"),
+                        Err(error) => {
+                            assert_eq!(error.raw_os_error(), Some(libc::EEXIST), "{error}")
+                        }
                     });
                 }
             }
         });
-        ensure!(wins.load(Ordering::Relaxed) == 1, "round {round}: {wins:?} winners");
+        ensure!(
+            wins.load(Ordering::Relaxed) == 1,
+            "round {round}: {wins:?} winners"
+        );
     }
     cluster.finish(mounts)
 }
@@ -298,27 +356,40 @@ fn exclusive_create_on_two_mounts_has_one_winner() -> Result<()> {
 /// A program that appends to `path` and keeps it open, and its input. This process starts others, and their execve(2) would
 /// publish the file by closing its descriptor.
 pub(crate) fn appender(path: &Path) -> Result<(Child, ChildStdin)> {
-    let mut tee = Command::new("tee").arg("-a").arg(path).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut tee = Command::new("tee")
+        .arg("-a")
+        .arg(path)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
     let input = tee.stdin.take().context("a pipe")?;
     Ok((tee, input))
 }
 
 #[test]
 fn what_is_appended_to_a_file_that_stays_open_is_published_meanwhile() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--session-lease", "12s").faults().start()?;
-    let (mut dying, other) = (cluster.mount_with("commit=1")?, cluster.mount()?);
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "12s")
+        .faults()
+        .start()?;
+    let mut dying = cluster.mount_with("commit=1")?;
+    let other = cluster.mount()?;
     let (mut tee, mut log) = appender(&dying.join("log"))?;
     let mut written = Vec::new();
     for turn in 0..3 {
         let line = files::noise(turn, CHUNK / 2 + 10);
         log.write_all(&line)?;
         written.extend(line);
-        wait::until("the other mount sees it", || fs::read(other.join("log")).is_ok_and(|seen| seen == written))?;
+        wait::until("the other mount sees it", || {
+            fs::read(other.join("log")).is_ok_and(|seen| seen == written)
+        })?;
     }
     dying.kill()?;
     drop(log);
     tee.wait()?;
-    wait::until("its session ends", || cluster.status().is_ok_and(|status| status["sessions"] == 1))?;
+    wait::until("its session ends", || {
+        cluster.status().is_ok_and(|status| status["sessions"] == 1)
+    })?;
     ensure!(fs::read(other.join("log"))? == written);
     cluster.finish([other])
 }
@@ -330,12 +401,16 @@ fn a_log_goes_on_while_storage_is_away() -> Result<()> {
     let path = mount.join("log");
     let (mut tee, mut log) = appender(&path)?;
     log.write_all(b"one ")?;
-    wait::until("it is published", || cluster.dfsctl_ok(&["explain", "/log"]).is_ok())?;
+    wait::until("it is published", || {
+        cluster.dfsctl_ok(&["explain", "/log"]).is_ok()
+    })?;
     for node in 1..=3 {
         cluster.kill(&format!("storage-{node}"))?;
     }
     log.write_all(b"two ")?;
-    let has_failed = || fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("not published yet"));
+    let has_failed = || {
+        fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("not published yet"))
+    };
     wait::until("it could not be published", has_failed)?;
     cluster.start_all()?;
     cluster.wait_alive(3)?;
@@ -355,7 +430,10 @@ fn a_log_goes_on_after_an_append_has_failed() -> Result<()> {
     let mut log = fs::OpenOptions::new().append(true).open(&path)?;
     cluster.kill("meta-1")?;
     ensure!(files::errno(log.write(b"lost ")) == libc::EIO);
-    ensure!(files::errno(log.sync_all()) == libc::EIO, "a line is missing");
+    ensure!(
+        files::errno(log.sync_all()) == libc::EIO,
+        "a line is missing"
+    );
     cluster.start("meta-1")?;
     wait::until("it works again", || fs::metadata(&path).is_ok())?;
     log.write_all(b"two")?;
@@ -384,7 +462,9 @@ fn an_error_of_a_write_handle_is_repeated() -> Result<()> {
     let closed = unsafe { libc::close(libc::dup(file.as_raw_fd())) };
     ensure!(closed == -1, "the close of a failed handle fails");
     ensure!(files::close(file).is_err());
-    wait::until("nothing half visible", || fs::metadata(mount.join("f")).is_err())?;
+    wait::until("nothing half visible", || {
+        fs::metadata(mount.join("f")).is_err()
+    })?;
     files::write(&mount.join("f"), b"again")?;
     ensure!(fs::read(mount.join("f"))? == b"again");
     cluster.finish([mount])

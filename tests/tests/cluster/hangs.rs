@@ -32,7 +32,10 @@ const FOREVER: &str = "300s";
 /// survive and continue to write.
 const PROGRAMS: [(&str, &str); 10] = [
     ("read", "exec 3<$D/big | exec cat <&3 >/dev/null"),
-    ("write and close", "exec 3>$D/half | exec head -c 9000000 /dev/zero >&3"),
+    (
+        "write and close",
+        "exec 3>$D/half | exec head -c 9000000 /dev/zero >&3",
+    ),
     ("append", ": | echo more >>$D/small"),
     ("list", ": | exec ls $D/dir"),
     ("stat", ": | exec stat $D/dir/inner/f"),
@@ -54,7 +57,12 @@ impl Waiting {
         let (before, then) = script.split_once(" | ").context("two parts")?;
         let script = format!("{before}; echo ready; read go; {then}");
         let mut shell = Command::new("sh");
-        shell.args(["-c", &script]).env("D", dir).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        shell
+            .args(["-c", &script])
+            .env("D", dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut child = shell.spawn()?;
         let mut line = String::new();
         BufReader::new(child.stdout.take().context("piped")?).read_line(&mut line)?;
@@ -63,12 +71,20 @@ impl Waiting {
     }
 
     fn go(&mut self) -> Result<()> {
-        Ok(self.child.stdin.take().context("told once")?.write_all(b"go\n")?)
+        Ok(self
+            .child
+            .stdin
+            .take()
+            .context("told once")?
+            .write_all(b"go\n")?)
     }
 
     fn ends_within(&mut self, limit: Duration) -> Result<()> {
-        let (name, child) = (self.name, &mut self.child);
-        wait::within(&format!("the end of {name}"), limit, || child.try_wait().is_ok_and(|status| status.is_some()))
+        let name = self.name;
+        let child = &mut self.child;
+        wait::within(&format!("the end of {name}"), limit, || {
+            child.try_wait().is_ok_and(|status| status.is_some())
+        })
     }
 }
 
@@ -97,12 +113,17 @@ fn mount(cluster: &mut Cluster) -> Result<Mount> {
 }
 
 fn programs(mount: &Mount) -> Result<Vec<Waiting>> {
-    PROGRAMS.iter().map(|(name, script)| Waiting::start(name, script, mount.path())).collect()
+    PROGRAMS
+        .iter()
+        .map(|(name, script)| Waiting::start(name, script, mount.path()))
+        .collect()
 }
 
 /// Checks that everything works, including the operations that were interrupted.
 fn works(mount: &Mount) -> Result<()> {
-    wait::until("the mount works again", || files::write(&mount.join("again"), b"y").is_ok())?;
+    wait::until("the mount works again", || {
+        files::write(&mount.join("again"), b"y").is_ok()
+    })?;
     ensure!(fs::read(mount.join("big"))? == files::noise(1, 2 * CHUNK + 5));
     fs::write(mount.join("half"), b"whole")?;
     ensure!(fs::read(mount.join("half"))? == b"whole");
@@ -115,13 +136,20 @@ fn status(mount: &Mount) -> Result<Value> {
     let path = mount.path().display().to_string();
     let begun = Instant::now();
     let output = cluster::dfsctl(&["mount", "status", "--json", &path])?;
-    ensure!(begun.elapsed() < Duration::from_secs(30), "status took {:?}", begun.elapsed());
+    ensure!(
+        begun.elapsed() < Duration::from_secs(30),
+        "status took {:?}",
+        begun.elapsed()
+    );
     let all: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     Ok(all[0].clone())
 }
 
 fn signal(cluster: &mut Cluster, role: &str, signal: i32) -> Result<()> {
-    cluster.nodes().filter(|node| node.name().starts_with(role)).try_for_each(|node| node.signal(signal))
+    cluster
+        .nodes()
+        .filter(|node| node.name().starts_with(role))
+        .try_for_each(|node| node.signal(signal))
 }
 
 /// Freezes or kills all servers of `role` (an empty string means all). All programs must end within their timeouts, and
@@ -131,12 +159,17 @@ fn all_end(role: &str, is_killed: bool) -> Result<()> {
     let mount = mount(&mut cluster)?;
     let mut programs = programs(&mount)?;
     if is_killed {
-        cluster.nodes().filter(|node| node.name().starts_with(role)).try_for_each(|node| node.kill())?;
+        cluster
+            .nodes()
+            .filter(|node| node.name().starts_with(role))
+            .try_for_each(|node| node.kill())?;
     } else {
         signal(&mut cluster, role, libc::SIGSTOP)?;
     }
     programs.iter_mut().try_for_each(Waiting::go)?;
-    programs.iter_mut().try_for_each(|program| program.ends_within(BOUND))?;
+    programs
+        .iter_mut()
+        .try_for_each(|program| program.ends_within(BOUND))?;
     if is_killed {
         cluster.start_all()?
     } else {
@@ -174,7 +207,10 @@ fn operations_end_while_storage_is_killed() -> Result<()> {
 
 /// Checks that every waiting program can be killed immediately.
 fn all_can_be_killed(role: &str) -> Result<()> {
-    let mut cluster = Cluster::builder().faults().meta_flag("--session-lease", "60s").start()?;
+    let mut cluster = Cluster::builder()
+        .faults()
+        .meta_flag("--session-lease", "60s")
+        .start()?;
     let mut mount = cluster.mount_with(&format!("timeout={FOREVER},cache=none"))?;
     prepare(&mount)?;
     mount.remount()?;
@@ -182,14 +218,21 @@ fn all_can_be_killed(role: &str) -> Result<()> {
     signal(&mut cluster, role, libc::SIGSTOP)?;
     programs.iter_mut().try_for_each(Waiting::go)?;
     // Without storage nodes, only programs that transfer data wait. df never waits for long.
-    let wanted = if role == "storage" { 2 } else { PROGRAMS.len() as u64 - 1 };
+    let wanted = if role == "storage" {
+        2
+    } else {
+        PROGRAMS.len() as u64 - 1
+    };
     wait::until("the programs wait", || {
-        status(&mount).is_ok_and(|status| status["report"]["operations_waiting"].as_u64() >= Some(wanted))
+        status(&mount)
+            .is_ok_and(|status| status["report"]["operations_waiting"].as_u64() >= Some(wanted))
     })?;
     for program in &programs {
         process::send(program.child.id(), libc::SIGKILL)?;
     }
-    programs.iter_mut().try_for_each(|program| program.ends_within(AT_ONCE))?;
+    programs
+        .iter_mut()
+        .try_for_each(|program| program.ends_within(AT_ONCE))?;
     signal(&mut cluster, role, libc::SIGCONT)?;
     works(&mount)?;
     cluster.wait_alive(3)?;
@@ -215,7 +258,11 @@ fn df_ls_of_the_parent_and_umount_never_hang() -> Result<()> {
     let bound = BOUND.as_secs().to_string();
     files::run("df", &[&path])?;
     signal(&mut cluster, "", libc::SIGSTOP)?;
-    for args in [&["df", path.as_str()][..], &["ls", "-la", &parent], &["umount", &path]] {
+    for args in [
+        &["df", path.as_str()][..],
+        &["ls", "-la", &parent],
+        &["umount", &path],
+    ] {
         let output = cluster::run(Path::new("timeout"), &[&[bound.as_str()], args].concat())?;
         ensure!(output.code == 0, "{args:?}: {output:?}");
     }
@@ -243,7 +290,11 @@ fn a_writer_goes_past_a_storage_node_that_hangs_within_a_short_deadline() -> Res
 /// copies of each chunk would then go to the hanging disks again.
 #[test]
 fn a_writer_goes_past_two_storage_nodes_whose_disks_hang() -> Result<()> {
-    let mut cluster = Cluster::builder().storages(4).faults().expect_log("disk").describe()?;
+    let mut cluster = Cluster::builder()
+        .storages(4)
+        .faults()
+        .expect_log("disk")
+        .describe()?;
     for i in 1..=4 {
         cluster.small_disk(&format!("storage-{i}"), 300 << 20)?;
     }
@@ -251,7 +302,10 @@ fn a_writer_goes_past_two_storage_nodes_whose_disks_hang() -> Result<()> {
     cluster.wait_alive(4)?;
     let mount = cluster.mount()?;
     let content = files::noise(2, 12 * CHUNK);
-    let frozen = [cluster.disk("storage-1")?.freeze()?, cluster.disk("storage-2")?.freeze()?];
+    let frozen = [
+        cluster.disk("storage-1")?.freeze()?,
+        cluster.disk("storage-2")?.freeze()?,
+    ];
     // A small chunk has less time.
     files::write(&mount.join("small"), b"small")?;
     files::write(&mount.join("past"), &content)?;
@@ -264,23 +318,38 @@ fn a_writer_goes_past_two_storage_nodes_whose_disks_hang() -> Result<()> {
 #[test]
 fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mounts = [cluster.mount_with(&format!("timeout={FOREVER}"))?, cluster.mount()?];
+    let mounts = [
+        cluster.mount_with(&format!("timeout={FOREVER}"))?,
+        cluster.mount()?,
+    ];
     let [log, elsewhere] = [&mounts[0], &mounts[1]].map(|mount| mount.join("log"));
     files::write(&log, &files::noise(1, 5000))?;
     let mut reader = fs::File::open(&log)?;
     let mut content = Vec::new();
     reader.read_to_end(&mut content)?;
-    wait::within("the file on the other mount", wait::SEEN_WITHIN, || elsewhere.exists())?;
-    fs::File::options().append(true).open(&elsewhere)?.write_all(b"more")?;
+    wait::within("the file on the other mount", wait::SEEN_WITHIN, || {
+        elsewhere.exists()
+    })?;
+    fs::File::options()
+        .append(true)
+        .open(&elsewhere)?
+        .write_all(b"more")?;
     signal(&mut cluster, "storage", libc::SIGSTOP)?;
-    let size = || cluster::run(Path::new("timeout"), &["60", "stat", "-c", "%s", &log.display().to_string()]);
+    let size = || {
+        cluster::run(
+            Path::new("timeout"),
+            &["60", "stat", "-c", "%s", &log.display().to_string()],
+        )
+    };
     wait::until_some("the new size", || match size() {
         Ok(output) if output.code == 0 => (output.stdout.trim() == "5004").then_some(Ok(())),
         other => Some(other.and_then(|output| bail!("{output:?}"))),
     })??;
     signal(&mut cluster, "storage", libc::SIGCONT)?;
     cluster.wait_alive(3)?;
-    wait::until("the reader goes on", || reader.read_to_end(&mut content).is_ok() && content.len() > 5000)?;
+    wait::until("the reader goes on", || {
+        reader.read_to_end(&mut content).is_ok() && content.len() > 5000
+    })?;
     ensure!(content[5000..] == *b"more", "{:?}", &content[5000..]);
     drop(reader);
     cluster.finish(mounts)
@@ -292,30 +361,50 @@ fn the_status_socket_answers_and_abort_ends_what_waits() -> Result<()> {
     let mut mount = cluster.mount_with(&format!("timeout={FOREVER},cache=none,mem=64M"))?;
     prepare(&mount)?;
     mount.remount()?;
-    let now = wait::until_some("the mount serves", || status(&mount).ok().filter(|now| now["state"] == "serving"))?;
-    ensure!(now["pid"] == mount.process().pid().context("it runs")?, "{now}");
-    ensure!(now["report"]["memory_max_bytes"] == 64 << 20 && now["report"]["operations_waiting"] == 0, "{now}");
+    let now = wait::until_some("the mount serves", || {
+        status(&mount).ok().filter(|now| now["state"] == "serving")
+    })?;
+    ensure!(
+        now["pid"] == mount.process().pid().context("it runs")?,
+        "{now}"
+    );
+    ensure!(
+        now["report"]["memory_max_bytes"] == 64 << 20 && now["report"]["operations_waiting"] == 0,
+        "{now}"
+    );
     signal(&mut cluster, "", libc::SIGSTOP)?;
     let mut list = Waiting::start("list", ": | exec ls $D/dir", mount.path())?;
     list.go()?;
     wait::until("the operation is told", || {
-        status(&mount)
-            .is_ok_and(|now| now["state"] == "cluster-away" && now["report"]["operations"][0]["age_ms"].is_u64())
+        status(&mount).is_ok_and(|now| {
+            now["state"] == "cluster-away" && now["report"]["operations"][0]["age_ms"].is_u64()
+        })
     })?;
     let path = mount.path().display().to_string();
     let aborted = cluster::dfsctl(&["mount", "abort", &path])?;
-    ensure!(aborted.code == 0 && aborted.stdout.contains("1 operation"), "{aborted:?}");
+    ensure!(
+        aborted.code == 0 && aborted.stdout.contains("1 operation"),
+        "{aborted:?}"
+    );
     // The program may make another request before it gives up.
     wait::until("the program ends", || {
         cluster::dfsctl(&["mount", "abort", &path]).is_ok()
             && list.child.try_wait().is_ok_and(|status| status.is_some())
     })?;
     let now = status(&mount)?;
-    ensure!(now["report"]["last_error"]["text"].as_str().is_some_and(|text| text.contains("administrator")), "{now}");
+    ensure!(
+        now["report"]["last_error"]["text"]
+            .as_str()
+            .is_some_and(|text| text.contains("administrator")),
+        "{now}"
+    );
     signal(&mut cluster, "", libc::SIGCONT)?;
     works(&mount)?;
     let listed = cluster::dfsctl(&["mount", "list"])?;
-    ensure!(listed.code == 0 && listed.stdout.contains(&path), "{listed:?}");
+    ensure!(
+        listed.code == 0 && listed.stdout.contains(&path),
+        "{listed:?}"
+    );
     cluster.finish([mount])
 }
 
@@ -326,22 +415,30 @@ fn a_mount_whose_process_hangs_or_died_is_told_and_detached() -> Result<()> {
     let path = mount.path().display().to_string();
     mount.process().signal(libc::SIGSTOP)?;
     let hung = cluster::dfsctl(&["mount", "status", &path])?;
-    ensure!(hung.code == 5 && hung.stderr.contains("kill -9"), "{hung:?}");
+    ensure!(
+        hung.code == 5 && hung.stderr.contains("kill -9"),
+        "{hung:?}"
+    );
     ensure!(cluster::dfsctl(&["mount", "abort", &path])?.code == 1);
     let detached = cluster::dfsctl(&["mount", "abort", "--detach", &path])?;
     ensure!(detached.code == 0, "{detached:?}");
     let gone = cluster::dfsctl(&["mount", "status", &path])?;
-    ensure!(gone.code == 3 && gone.stderr.contains("not a dfs mount"), "{gone:?}");
+    ensure!(
+        gone.code == 3 && gone.stderr.contains("not a dfs mount"),
+        "{gone:?}"
+    );
     mount.kill()?;
     mount.start_again()?;
     // The mount answers a moment before its socket does.
-    wait::until("the new process serves", || status(&mount).is_ok_and(|now| now["state"] == "serving"))?;
+    wait::until("the new process serves", || {
+        status(&mount).is_ok_and(|now| now["state"] == "serving")
+    })?;
     let pid = mount.process().pid().context("it runs")?;
     process::send(pid, libc::SIGKILL)?;
     let mut last = String::new();
     let told = wait::until("its death is told", || {
-        last =
-            cluster::dfsctl(&["mount", "status", &path]).map_or_else(|error| error.to_string(), |output| output.stderr);
+        last = cluster::dfsctl(&["mount", "status", &path])
+            .map_or_else(|error| error.to_string(), |output| output.stderr);
         last.contains("has ended")
     });
     told.with_context(|| last)?;

@@ -18,13 +18,21 @@ impl Watch {
     fn new(dir: &Path, mask: u32) -> Result<Self> {
         // SAFETY: the call takes no pointers and returns -1 or a new descriptor that is not used elsewhere.
         let fd = unsafe { libc::inotify_init1(libc::IN_CLOEXEC) };
-        ensure!(fd >= 0, "inotify_init1: {}", std::io::Error::last_os_error());
+        ensure!(
+            fd >= 0,
+            "inotify_init1: {}",
+            std::io::Error::last_os_error()
+        );
         // SAFETY: see above.
         let file = unsafe { File::from_raw_fd(fd) };
         let path = CString::new(dir.as_os_str().as_bytes())?;
         // SAFETY: `path` is a NUL-terminated string that outlives the call.
         let watch = unsafe { libc::inotify_add_watch(fd, path.as_ptr(), mask) };
-        ensure!(watch >= 0, "inotify_add_watch: {}", std::io::Error::last_os_error());
+        ensure!(
+            watch >= 0,
+            "inotify_add_watch: {}",
+            std::io::Error::last_os_error()
+        );
         Ok(Self(file))
     }
 
@@ -32,10 +40,13 @@ impl Watch {
     fn next(&mut self) -> Result<Vec<(u32, String)>> {
         let mut buffer = [0; 4096];
         let length = self.0.read(&mut buffer)?;
-        let (mut rest, mut events) = (&buffer[..length], Vec::new());
+        let mut rest = &buffer[..length];
+        let mut events = Vec::new();
         // struct inotify_event: watch, mask, cookie, length of the name, name padded with NUL.
         while let Some((head, behind)) = rest.split_at_checked(16) {
-            let field = |at: usize| u32::from_ne_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+            let field = |at: usize| {
+                u32::from_ne_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
+            };
             let (name, behind) = behind.split_at(usize::try_from(field(12))?);
             let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
             events.push((field(4), String::from_utf8_lossy(name).into_owned()));
@@ -50,7 +61,11 @@ fn what_happens_on_the_same_mount_is_told() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
-    let mask = libc::IN_CREATE | libc::IN_CLOSE_WRITE | libc::IN_MOVED_FROM | libc::IN_MOVED_TO | libc::IN_DELETE;
+    let mask = libc::IN_CREATE
+        | libc::IN_CLOSE_WRITE
+        | libc::IN_MOVED_FROM
+        | libc::IN_MOVED_TO
+        | libc::IN_DELETE;
     let mut watch = Watch::new(&mount.join("d"), mask)?;
     files::write(&mount.join("d/f"), b"x")?;
     fs::rename(mount.join("d/f"), mount.join("d/g"))?;
@@ -66,6 +81,11 @@ fn what_happens_on_the_same_mount_is_told() -> Result<()> {
         (libc::IN_MOVED_TO, "g"),
         (libc::IN_DELETE, "g"),
     ];
-    ensure!(told.iter().map(|(mask, name)| (*mask, name.as_str())).eq(wanted), "{told:?}");
+    ensure!(
+        told.iter()
+            .map(|(mask, name)| (*mask, name.as_str()))
+            .eq(wanted),
+        "{told:?}"
+    );
     cluster.finish([mount])
 }

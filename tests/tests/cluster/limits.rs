@@ -11,20 +11,42 @@ fn servers_use_as_many_open_files_as_they_are_allowed() -> Result<()> {
     let limited = "ulimit -Sn 256 && ulimit -Hn 4096 && exec \"$0\" \"$@\"";
     // Neither finds any other node.
     for (program, others) in [
-        ("dfs-meta", "--peers meta-1=127.0.0.1:9,meta-2=127.0.0.1:8,meta-3=127.0.0.1:7"),
+        (
+            "dfs-meta",
+            "--peers meta-1=127.0.0.1:9,meta-2=127.0.0.1:8,meta-3=127.0.0.1:7",
+        ),
         ("dfs-storage", "--meta 127.0.0.1:9"),
     ] {
         let data = dir.path().join(program).display().to_string();
-        let flags = format!("--name meta-1 --listen 127.0.0.1:0 --advertise 127.0.0.1:9 {others} --data-dir");
-        let mut args = vec!["-c".into(), limited.into(), bins::path(program)?.display().to_string()];
+        let flags = format!(
+            "--name meta-1 --listen 127.0.0.1:0 --advertise 127.0.0.1:9 {others} --data-dir"
+        );
+        let mut args = vec![
+            "-c".into(),
+            limited.into(),
+            bins::path(program)?.display().to_string(),
+        ];
         args.extend(flags.split(' ').map(str::to_owned).chain([data]));
-        let mut server = Process::new(program, "/bin/sh".into(), args, Vec::new(), dir.path().join("log"));
+        let mut server = Process::new(
+            program,
+            "/bin/sh".into(),
+            args,
+            Vec::new(),
+            dir.path().join("log"),
+        );
         server.start()?;
         let limits = format!("/proc/{}/limits", server.pid().context("it runs")?);
         wait::until("the soft limit is the hard one", || {
             let limits = fs::read_to_string(&limits).unwrap_or_default();
-            let mut line = limits.lines().filter(|line| line.starts_with("Max open files"));
-            line.any(|line| line.split_whitespace().filter(|word| *word == "4096").count() == 2)
+            let mut line = limits
+                .lines()
+                .filter(|line| line.starts_with("Max open files"));
+            line.any(|line| {
+                line.split_whitespace()
+                    .filter(|word| *word == "4096")
+                    .count()
+                    == 2
+            })
         })?;
         server.kill()?;
     }

@@ -15,7 +15,12 @@ fn symbolic_links() -> Result<()> {
     let mut mount = cluster.mount()?;
     files::write(&mount.join("f"), b"target")?;
     let long = "x/".repeat(2047) + "x";
-    for (name, target) in [("good", "f"), ("dangling", "nowhere"), ("long", &long), ("newline", "a\nb")] {
+    for (name, target) in [
+        ("good", "f"),
+        ("dangling", "nowhere"),
+        ("long", &long),
+        ("newline", "a\nb"),
+    ] {
         symlink(target, mount.join(name))?;
     }
     mount.remount()?;
@@ -23,7 +28,10 @@ fn symbolic_links() -> Result<()> {
     ensure!(files::errno(fs::read(mount.join("dangling"))) == libc::ENOENT);
     ensure!(fs::read_link(mount.join("long"))? == Path::new(&long));
     ensure!(fs::read_link(mount.join("newline"))? == Path::new("a\nb"));
-    ensure!(fs::symlink_metadata(mount.join("good"))?.len() == 1, "the size is the length of the target");
+    ensure!(
+        fs::symlink_metadata(mount.join("good"))?.len() == 1,
+        "the size is the length of the target"
+    );
     fs::remove_file(mount.join("good"))?;
     ensure!(fs::read(mount.join("f"))? == b"target");
     cluster.finish([mount])
@@ -36,7 +44,8 @@ fn hard_links_are_one_file() -> Result<()> {
     files::write(&mount.join("a"), b"one")?;
     fs::create_dir(mount.join("d"))?;
     fs::hard_link(mount.join("a"), mount.join("d/b"))?;
-    let (a, b) = (fs::metadata(mount.join("a"))?, fs::metadata(mount.join("d/b"))?);
+    let a = fs::metadata(mount.join("a"))?;
+    let b = fs::metadata(mount.join("d/b"))?;
     ensure!(a.ino() == b.ino() && b.nlink() == 2);
     files::write(&mount.join("d/b"), b"two")?;
     ensure!(fs::read(mount.join("a"))? == b"two");
@@ -46,6 +55,9 @@ fn hard_links_are_one_file() -> Result<()> {
     ensure!(fs::metadata(mount.join("d/b"))?.nlink() == 1);
     ensure!(fs::read(mount.join("d/b"))? == b"two");
     let errno = files::errno(fs::hard_link(mount.join("d"), mount.join("e")));
-    ensure!(errno == libc::EPERM, "no hard links to directories: {errno}");
+    ensure!(
+        errno == libc::EPERM,
+        "no hard links to directories: {errno}"
+    );
     cluster.finish([mount])
 }

@@ -15,7 +15,11 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, process, wait};
 
 fn done(outcome: i32) -> io::Result<()> {
-    if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 fn flock(file: &File, operation: i32) -> io::Result<()> {
@@ -39,14 +43,20 @@ fn record(file: &File, command: i32, kind: i32, start: i64, length: i64) -> io::
 }
 
 fn open(mount: &Mount) -> Result<File> {
-    Ok(File::options().read(true).write(true).open(mount.join("f"))?)
+    Ok(File::options()
+        .read(true)
+        .write(true)
+        .open(mount.join("f"))?)
 }
 
 /// Two mounts of the same cluster, and a file to lock.
 fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
-    let (one, two) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let two = cluster.mount()?;
     files::write(&one.join("f"), &[0; 100])?;
-    wait::within("the file is seen", wait::SEEN_WITHIN, || two.join("f").exists())?;
+    wait::within("the file is seen", wait::SEEN_WITHIN, || {
+        two.join("f").exists()
+    })?;
     Ok((one, two))
 }
 
@@ -56,7 +66,9 @@ const BUSY: i32 = libc::EWOULDBLOCK;
 fn flock_holds_between_mounts() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
-    let (a, b, c) = (open(&one)?, open(&two)?, open(&two)?);
+    let a = open(&one)?;
+    let b = open(&two)?;
+    let c = open(&two)?;
     flock(&a, libc::LOCK_EX)?;
     ensure!(files::errno(flock(&b, libc::LOCK_SH | libc::LOCK_NB)) == BUSY);
     record(&b, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
@@ -65,7 +77,8 @@ fn flock_holds_between_mounts() -> Result<()> {
     ensure!(files::errno(flock(&c, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
     // Both wait to make their shared lock exclusive. One of them gives up its shared lock, so there is no deadlock.
     thread::scope(|scope| -> Result<()> {
-        let other = scope.spawn(|| flock(&b, libc::LOCK_EX).and_then(|()| flock(&b, libc::LOCK_UN)));
+        let other =
+            scope.spawn(|| flock(&b, libc::LOCK_EX).and_then(|()| flock(&b, libc::LOCK_UN)));
         flock(&a, libc::LOCK_EX)?;
         flock(&a, libc::LOCK_UN)?;
         Ok(other.join().expect("does not panic")?)
@@ -84,7 +97,12 @@ fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mounts = [cluster.mount()?, cluster.mount()?];
     let make = |mount: &Mount, name: &str| {
-        File::options().create(true).truncate(false).read(true).write(true).open(mount.join(name))
+        File::options()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .open(mount.join(name))
     };
     let lock = |file: &File, whole: bool| match whole {
         true => flock(file, libc::LOCK_EX | libc::LOCK_NB),
@@ -96,7 +114,10 @@ fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
         let first = make(&mounts[0], &name)?;
         lock(&first, whole)?;
         let second = make(&mounts[1], &name)?;
-        ensure!(matches!(files::errno(lock(&second, whole)), libc::EAGAIN | libc::EACCES));
+        ensure!(matches!(
+            files::errno(lock(&second, whole)),
+            libc::EAGAIN | libc::EACCES
+        ));
         drop(first);
         // A lock is released a moment after its file is closed.
         wait::until("it is free", || lock(&second, whole).is_ok())?;
@@ -105,10 +126,15 @@ fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
             let name = format!("together-{whole}-{round}");
             let made = [make(&mounts[0], &name)?, make(&mounts[1], &name)?];
             let locked = thread::scope(|scope| {
-                let locking = made.each_ref().map(|file| scope.spawn(move || lock(file, whole).is_ok()));
+                let locking = made
+                    .each_ref()
+                    .map(|file| scope.spawn(move || lock(file, whole).is_ok()));
                 locking.map(|locking| locking.join().expect("does not panic"))
             });
-            ensure!(locked.iter().filter(|locked| **locked).count() == 1, "{name}: {locked:?}");
+            ensure!(
+                locked.iter().filter(|locked| **locked).count() == 1,
+                "{name}: {locked:?}"
+            );
             // The one that did not get the lock closes its file and leaves nothing behind.
             let [(winner, _), (loser, mount)] = match made {
                 [first, second] if locked[0] => [(first, &mounts[0]), (second, &mounts[1])],
@@ -119,7 +145,13 @@ fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
                 let third = make(mount, &name).ok()?;
                 (third.metadata().ok()?.ino() == winner.metadata().ok()?.ino()).then_some(third)
             })?;
-            ensure!(matches!(files::errno(lock(&third, whole)), libc::EAGAIN | libc::EACCES), "{name}");
+            ensure!(
+                matches!(
+                    files::errno(lock(&third, whole)),
+                    libc::EAGAIN | libc::EACCES
+                ),
+                "{name}"
+            );
         }
     }
     cluster.finish(mounts)
@@ -129,7 +161,8 @@ fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
 fn record_locks_hold_between_mounts() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
-    let (a, b) = (open(&one)?, open(&two)?);
+    let a = open(&one)?;
+    let b = open(&two)?;
     record(&a, libc::F_SETLK, libc::F_WRLCK, 10, 20)?;
     record(&b, libc::F_SETLK, libc::F_WRLCK, 0, 10)?;
     record(&b, libc::F_SETLK, libc::F_WRLCK, 30, 0)?;
@@ -168,7 +201,10 @@ fn a_lock_stays_when_a_child_closes_what_its_parent_has_closed() -> Result<()> {
         child.wait()?;
         flock(&other, libc::LOCK_EX)?;
         for _ in 0..10 {
-            ensure!(files::errno(record(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10)) == libc::EAGAIN, "round {round}");
+            ensure!(
+                files::errno(record(&other, libc::F_SETLK, libc::F_WRLCK, 0, 10)) == libc::EAGAIN,
+                "round {round}"
+            );
         }
         flock(&other, libc::LOCK_UN)?;
         files::close(second)?;
@@ -188,7 +224,11 @@ fn what_was_written_under_a_lock_is_there_for_the_next() -> Result<()> {
             let guard = open(mount)?;
             flock(&guard, libc::LOCK_EX)?;
             let path = mount.join("count");
-            let old: u32 = std::fs::read_to_string(&path).unwrap_or_default().trim().parse().unwrap_or(0);
+            let old: u32 = std::fs::read_to_string(&path)
+                .unwrap_or_default()
+                .trim()
+                .parse()
+                .unwrap_or(0);
             let mut file = File::create(&path)?;
             file.write_all((old + 1).to_string().as_bytes())?;
             files::close(file)?;
@@ -201,7 +241,9 @@ fn what_was_written_under_a_lock_is_there_for_the_next() -> Result<()> {
         count(&one)?;
         other.join().expect("does not panic")
     })?;
-    wait::until("both have counted", || std::fs::read_to_string(one.join("count")).is_ok_and(|text| text == "30"))?;
+    wait::until("both have counted", || {
+        std::fs::read_to_string(one.join("count")).is_ok_and(|text| text == "30")
+    })?;
     cluster.finish([one, two])
 }
 
@@ -209,7 +251,8 @@ fn what_was_written_under_a_lock_is_there_for_the_next() -> Result<()> {
 fn names_that_were_changed_under_a_lock_are_known_to_the_next() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
-    let (a, b) = (File::open(one.join("f"))?, File::open(two.join("f"))?);
+    let a = File::open(one.join("f"))?;
+    let b = File::open(two.join("f"))?;
     for round in 0..10 {
         // The kernel of the second mount remembers that the name does not exist.
         let name = format!("done-{round}");
@@ -255,16 +298,23 @@ fn an_open_file_has_the_latest_content_once_it_is_locked() -> Result<()> {
             count(&one, whole)?;
             other.join().expect("does not panic")
         })?;
-        ensure!(std::fs::read(one.join("f"))?[7] == total, "{:?}", std::fs::read(one.join("f"))?);
+        ensure!(
+            std::fs::read(one.join("f"))?[7] == total,
+            "{:?}",
+            std::fs::read(one.join("f"))?
+        );
     }
     cluster.finish([one, two])
 }
 
 #[test]
 fn locks_of_a_mount_that_died_become_free() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--session-lease", "10s").start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "10s")
+        .start()?;
     let (mut dying, other) = two(&mut cluster)?;
-    let (a, b) = (open(&dying)?, open(&other)?);
+    let a = open(&dying)?;
+    let b = open(&other)?;
     flock(&a, libc::LOCK_EX)?;
     ensure!(files::errno(flock(&b, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
     dying.kill()?;
@@ -275,13 +325,20 @@ fn locks_of_a_mount_that_died_become_free() -> Result<()> {
 
 #[test]
 fn locks_outlive_the_leader() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).faults().meta_flag("--session-lease", "6s").start()?;
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .faults()
+        .meta_flag("--session-lease", "6s")
+        .start()?;
     let (one, two) = two(&mut cluster)?;
-    let (a, b) = (open(&one)?, open(&two)?);
+    let a = open(&one)?;
+    let b = open(&two)?;
     flock(&a, libc::LOCK_EX)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     // The new leader may grant locks only after each client has renewed its lease. This lock must be refused in any
     // case.
     ensure!(files::errno(flock(&b, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
@@ -298,14 +355,19 @@ fn locks_outlive_the_leader() -> Result<()> {
 /// Starts `flock FILE` of util-linux, which waits for the lock.
 fn waiting(mount: &Mount) -> Result<Child> {
     let mut flock = Command::new("flock");
-    Ok(flock.arg(mount.join("f")).arg("true").stdin(Stdio::null()).spawn()?)
+    Ok(flock
+        .arg(mount.join("f"))
+        .arg("true")
+        .stdin(Stdio::null())
+        .spawn()?)
 }
 
 #[test]
 fn who_waits_for_a_lock_can_be_interrupted() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
-    let (a, b) = (open(&one)?, open(&two)?);
+    let a = open(&one)?;
+    let b = open(&two)?;
     flock(&a, libc::LOCK_EX)?;
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGKILL] {
         let mut child = waiting(&two)?;
@@ -316,7 +378,9 @@ fn who_waits_for_a_lock_can_be_interrupted() -> Result<()> {
                     .is_ok_and(|call| call.starts_with(&format!("{} ", libc::SYS_flock)))
         })?;
         process::send(child.id(), signal)?;
-        wait::until("it ends", || child.try_wait().is_ok_and(|status| status.is_some()))?;
+        wait::until("it ends", || {
+            child.try_wait().is_ok_and(|status| status.is_some())
+        })?;
     }
     // None of the interrupted programs may have the lock now.
     flock(&a, libc::LOCK_UN)?;
@@ -330,7 +394,9 @@ fn local_locks_do_not_leave_the_mount() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     let private = cluster.mount_with("local_locks")?;
-    let (a, b, c) = (open(&one)?, open(&private)?, open(&private)?);
+    let a = open(&one)?;
+    let b = open(&private)?;
+    let c = open(&private)?;
     flock(&a, libc::LOCK_EX)?;
     flock(&b, libc::LOCK_EX | libc::LOCK_NB)?;
     ensure!(files::errno(flock(&c, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);

@@ -8,8 +8,16 @@ use dfs_tests::Cluster;
 
 /// Runs a Python program with `args`. Its assertions must hold.
 fn python(program: &str, args: &[&Path]) -> Result<()> {
-    let done = Command::new("timeout").args(["120", "python3", "-c", program]).args(args).output()?;
-    ensure!(done.status.success(), "{}: {}", done.status, String::from_utf8_lossy(&done.stderr));
+    let done = Command::new("timeout")
+        .args(["120", "python3", "-c", program])
+        .args(args)
+        .output()?;
+    ensure!(
+        done.status.success(),
+        "{}: {}",
+        done.status,
+        String::from_utf8_lossy(&done.stderr)
+    );
     Ok(())
 }
 
@@ -53,9 +61,15 @@ for name, lengthen in ways.items():
     mount.remount()?;
     for way in ["ftruncate", "fallocate", "pwrite", "emptied"] {
         let content = std::fs::read(mount.join(format!("by-{way}")))?;
-        ensure!(content.len() == 1 << 20 && content[500_000] == 90 && content[0] == b'b', "{way}");
+        ensure!(
+            content.len() == 1 << 20 && content[500_000] == 90 && content[0] == b'b',
+            "{way}"
+        );
         let old = if way == "emptied" { 0 } else { b'a' };
-        ensure!(content[1] == old && content[4_999] == old && content[5_000] == 0, "{way}");
+        ensure!(
+            content[1] == old && content[4_999] == old && content[5_000] == 0,
+            "{way}"
+        );
     }
     cluster.finish([mount])
 }

@@ -24,8 +24,12 @@ fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
         files::write(&mount.join(format!("f{next}")), &files::noise(next, SMALL))
             .with_context(|| format!("f{next}"))?;
         let earlier = next / 2;
-        let got = fs::read(mount.join(format!("f{earlier}"))).with_context(|| format!("f{earlier}"))?;
-        ensure!(got == files::noise(earlier, SMALL), "f{earlier} has other bytes");
+        let got =
+            fs::read(mount.join(format!("f{earlier}"))).with_context(|| format!("f{earlier}"))?;
+        ensure!(
+            got == files::noise(earlier, SMALL),
+            "f{earlier} has other bytes"
+        );
         next += 1;
     }
     Ok(next)
@@ -33,7 +37,8 @@ fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
 
 fn check_files(mount: &Mount, count: u64) -> Result<()> {
     for i in 0..count {
-        let got = fs::read(mount.join(format!("f{i}"))).with_context(|| format!("f{i} was acknowledged"))?;
+        let got = fs::read(mount.join(format!("f{i}")))
+            .with_context(|| format!("f{i} was acknowledged"))?;
         ensure!(got == files::noise(i, SMALL), "f{i} has other bytes");
     }
     Ok(())
@@ -44,9 +49,19 @@ fn voters(cluster: &Cluster) -> Result<Vec<String>> {
     wait::until_some("a leader names the voters", || {
         let answers = cluster.dfsctl_ok(&["meta", "status", "--json"]).ok()?;
         let answers: Value = serde_json::from_str(&answers).ok()?;
-        let leader = answers.as_array()?.iter().find(|node| node["role"] == "leader")?;
-        let voters = leader["members"].as_array()?.iter().filter(|member| member["voter"] == true);
-        Some(voters.filter_map(|member| member["name"].as_str().map(str::to_owned)).collect())
+        let leader = answers
+            .as_array()?
+            .iter()
+            .find(|node| node["role"] == "leader")?;
+        let voters = leader["members"]
+            .as_array()?
+            .iter()
+            .filter(|member| member["voter"] == true);
+        Some(
+            voters
+                .filter_map(|member| member["name"].as_str().map(str::to_owned))
+                .collect(),
+        )
     })
 }
 
@@ -64,7 +79,11 @@ fn is_out(cluster: &mut Cluster, name: &str) -> Result<()> {
 
 #[test]
 fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).meta_flag("--session-lease", "10s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .meta_flag("--session-lease", "10s")
+        .faults()
+        .start()?;
     let mount = cluster.mount()?;
     let stop = AtomicBool::new(false);
     let written = thread::scope(|scope| -> Result<u64> {
@@ -115,14 +134,24 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
 /// heartbeat or lease renewal.
 #[test]
 fn members_that_are_all_replaced_at_once_are_found_all_the_same() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).meta_flag("--session-lease", "12s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .meta_flag("--session-lease", "12s")
+        .faults()
+        .start()?;
     let mount = cluster.mount()?;
     let mut addresses = Vec::new();
     for new in 4..=6 {
         addresses.push(cluster.join_meta(new)?);
     }
     for (old, address) in (1..=3).zip(&addresses) {
-        cluster.dfsctl_ok(&["meta", "replace", &format!("meta-{old}"), &format!("meta-{}", old + 3), address])?;
+        cluster.dfsctl_ok(&[
+            "meta",
+            "replace",
+            &format!("meta-{old}"),
+            &format!("meta-{}", old + 3),
+            address,
+        ])?;
         cluster.use_meta(address);
         cluster.forget_meta(old);
     }
@@ -148,23 +177,49 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_reason() -> Result<(
     let leader = cluster.leader()?;
     let refused = |cluster: &Cluster, args: &[&str], why: &str| -> Result<()> {
         let output = cluster.dfsctl(&[&["meta"], args].concat())?;
-        ensure!(output.code != 0 && output.stderr.contains(why), "{args:?}: {output:?}");
+        ensure!(
+            output.code != 0 && output.stderr.contains(why),
+            "{args:?}: {output:?}"
+        );
         Ok(())
     };
     let nobody = cluster.meta_address(9);
     refused(&cluster, &["add", "meta-9", &nobody], "--join")?;
-    refused(&cluster, &["remove", "meta-9"], "members are meta-1, meta-2, meta-3")?;
+    refused(
+        &cluster,
+        &["remove", "meta-9"],
+        "members are meta-1, meta-2, meta-3",
+    )?;
     refused(&cluster, &["add", "x-1", &nobody], "the same number")?;
-    refused(&cluster, &["add", "meta-9", &cluster.meta_address(1)], "is the address of")?;
-    refused(&cluster, &["add", "meta-2", &cluster.meta_address(2)], "is a member already")?;
-    let others: Vec<String> = (1..=3).map(|i| format!("meta-{i}")).filter(|name| *name != leader).collect();
+    refused(
+        &cluster,
+        &["add", "meta-9", &cluster.meta_address(1)],
+        "is the address of",
+    )?;
+    refused(
+        &cluster,
+        &["add", "meta-2", &cluster.meta_address(2)],
+        "is a member already",
+    )?;
+    let others: Vec<String> = (1..=3)
+        .map(|i| format!("meta-{i}"))
+        .filter(|name| *name != leader)
+        .collect();
     cluster.kill(&others[0])?;
     // Immediately after the kill, when the death of the node has not been detected yet.
-    refused(&cluster, &["remove", &others[1]], &format!("bring {} back first", others[0]))?;
+    refused(
+        &cluster,
+        &["remove", &others[1]],
+        &format!("bring {} back first", others[0]),
+    )?;
     ensure!(voters(&cluster)?.len() == 3, "nothing was changed");
-    let removed: Value = serde_json::from_str(&cluster.dfsctl_ok(&["meta", "remove", &others[0], "--json"])?)?;
+    let removed: Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["meta", "remove", &others[0], "--json"])?)?;
     let left = voters(&cluster)?;
-    ensure!(left.len() == 2 && removed == json!({ "removed": others[0], "voters": left }), "{removed} {left:?}");
+    ensure!(
+        left.len() == 2 && removed == json!({ "removed": others[0], "voters": left }),
+        "{removed} {left:?}"
+    );
     // The node was removed while it was down, and must notice this itself.
     cluster.start(&others[0])?;
     is_out(&mut cluster, &others[0])?;
@@ -178,14 +233,18 @@ fn a_change_that_was_cut_short_is_completed_or_taken_back() -> Result<()> {
     files::write(&mount.join("before"), b"x")?;
     let address = cluster.join_meta(4)?;
     wait::until("it waits", || {
-        fs::read_to_string(cluster.log("meta-4")).is_ok_and(|log| log.contains("dfsctl meta add meta-4"))
+        fs::read_to_string(cluster.log("meta-4"))
+            .is_ok_and(|log| log.contains("dfsctl meta add meta-4"))
     })?;
     // The new node is frozen midway, so that it is a learner that receives nothing. Then the leader dies.
     let leader = cluster.leader()?;
     let addresses = cluster.meta_addresses();
     let add = thread::scope(|scope| -> Result<cluster::Output> {
-        let adding =
-            scope.spawn(|| cluster::dfsctl(&["--meta", &addresses, "meta", "add", "meta-4", &address, "--json"]));
+        let adding = scope.spawn(|| {
+            cluster::dfsctl(&[
+                "--meta", &addresses, "meta", "add", "meta-4", &address, "--json",
+            ])
+        });
         cluster.node("meta-4").signal(libc::SIGSTOP)?;
         wait::until("it is a learner, or a voter already", || {
             let answers = cluster::dfsctl(&["--meta", &addresses, "meta", "status", "--json"]);
@@ -224,9 +283,17 @@ fn the_leadership_is_handed_over_without_an_election_by_silence() -> Result<()> 
     let mount = cluster.mount()?;
     files::write(&mount.join("a"), b"a")?;
     for to in ["meta-2", "meta-3", "meta-1"] {
-        let told: Value = serde_json::from_str(&cluster.dfsctl_ok(&["meta", "transfer-leader", to, "--json"])?)?;
+        let told: Value = serde_json::from_str(&cluster.dfsctl_ok(&[
+            "meta",
+            "transfer-leader",
+            to,
+            "--json",
+        ])?)?;
         println!("{told}");
-        ensure!(told["leader"] == to && told["pause_us"].as_u64().context("a pause")? < 4_000_000, "{told}");
+        ensure!(
+            told["leader"] == to && told["pause_us"].as_u64().context("a pause")? < 4_000_000,
+            "{told}"
+        );
         ensure!(cluster.leader()? == to);
         files::write(&mount.join(format!("to-{to}")), b"x")?;
     }
@@ -235,8 +302,14 @@ fn the_leadership_is_handed_over_without_an_election_by_silence() -> Result<()> 
         let leader = cluster.leader()?;
         let begun = Instant::now();
         cluster.stop(&leader)?;
-        files::write(&mount.join(format!("without-{leader}-{}", begun.elapsed().as_nanos())), b"x")?;
-        println!("{leader} stopped and a file written after {:?}", begun.elapsed());
+        files::write(
+            &mount.join(format!("without-{leader}-{}", begun.elapsed().as_nanos())),
+            b"x",
+        )?;
+        println!(
+            "{leader} stopped and a file written after {:?}",
+            begun.elapsed()
+        );
         cluster.start(&leader)?;
         cluster.wait_alive(3)?;
     }
@@ -259,7 +332,9 @@ fn a_leader_whose_disk_hangs_is_replaced_and_returns() -> Result<()> {
     files::write(&mount.join("meanwhile"), b"meanwhile")?;
     ensure!(cluster.leader()? != leader, "{leader} still leads");
     drop(frozen);
-    wait::until("it follows", || voters(&cluster).is_ok_and(|voters| voters.len() == 3))?;
+    wait::until("it follows", || {
+        voters(&cluster).is_ok_and(|voters| voters.len() == 3)
+    })?;
     ensure!(files::names(mount.path())? == ["before", "meanwhile"]);
     cluster.finish([mount])
 }
@@ -279,19 +354,30 @@ fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
             let begun = Instant::now();
             // Ask the other nodes, because a client that begins with the paused node would first have to search for the
             // leader.
-            let others: Vec<_> =
-                (1..=3).map(|i| cluster.meta_address(i)).filter(|address| *address != paused).collect();
+            let others: Vec<_> = (1..=3)
+                .map(|i| cluster.meta_address(i))
+                .filter(|address| *address != paused)
+                .collect();
             let next = wait::until_some("another leader", || {
-                let status = cluster::dfsctl(&["--meta", &others.join(","), "status", "--json"]).ok()?;
+                let status =
+                    cluster::dfsctl(&["--meta", &others.join(","), "status", "--json"]).ok()?;
                 let status: Value = serde_json::from_str(&status.stdout).ok()?;
-                status["meta"]["leader"].as_str().filter(|now| !now.is_empty() && *now != leader).map(str::to_owned)
+                status["meta"]["leader"]
+                    .as_str()
+                    .filter(|now| !now.is_empty() && *now != leader)
+                    .map(str::to_owned)
             })?;
-            println!("{next} leads {:?} after {leader} was paused", begun.elapsed());
+            println!(
+                "{next} leads {:?} after {leader} was paused",
+                begun.elapsed()
+            );
             wait::until("many files are written without it", || {
                 begun.elapsed() > Duration::from_secs(10) && mount.join("f20").exists()
             })?;
             cluster.node(&leader).signal(libc::SIGCONT)?;
-            wait::until("it follows", || voters(&cluster).is_ok_and(|voters| voters.len() == 3))
+            wait::until("it follows", || {
+                voters(&cluster).is_ok_and(|voters| voters.len() == 3)
+            })
         })();
         stop.store(true, Ordering::Relaxed);
         let written = writer.join().expect("the writer does not panic");
@@ -308,7 +394,10 @@ fn a_leader_that_is_cut_off_answers_neither_reads_nor_writes() -> Result<()> {
     let mut mount = cluster.mount_with("timeout=4s")?;
     files::write(&mount.join("f"), b"x")?;
     let leader = cluster.leader()?;
-    let others: Vec<String> = (1..=3).map(|i| format!("meta-{i}")).filter(|name| *name != leader).collect();
+    let others: Vec<String> = (1..=3)
+        .map(|i| format!("meta-{i}"))
+        .filter(|name| *name != leader)
+        .collect();
     for name in &others {
         cluster.node(name).signal(libc::SIGSTOP)?;
     }
@@ -317,12 +406,20 @@ fn a_leader_that_is_cut_off_answers_neither_reads_nor_writes() -> Result<()> {
         let listed = cluster::dfsctl(&["--meta", &address, "--deadline", "1s", "ls", "/"]);
         listed.is_ok_and(|output| output.code == 6)
     })?;
-    ensure!(files::errno(fs::metadata(mount.join("unknown"))) == libc::EIO, "a read");
-    ensure!(files::errno(files::write(&mount.join("g"), b"y")) == libc::EIO, "a write");
+    ensure!(
+        files::errno(fs::metadata(mount.join("unknown"))) == libc::EIO,
+        "a read"
+    );
+    ensure!(
+        files::errno(files::write(&mount.join("g"), b"y")) == libc::EIO,
+        "a write"
+    );
     for name in &others {
         cluster.node(name).signal(libc::SIGCONT)?;
     }
-    wait::until("it works again", || files::write(&mount.join("h"), b"z").is_ok())?;
+    wait::until("it works again", || {
+        files::write(&mount.join("h"), b"z").is_ok()
+    })?;
     mount.remount()?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     cluster.finish([mount])
@@ -335,7 +432,10 @@ fn all_are_killed_one_is_wiped_and_nothing_is_lost() -> Result<()> {
     let mut count = 0;
     for round in 0..2 {
         for _ in 0..10 {
-            files::write(&mount.join(format!("f{count}")), &files::noise(count, SMALL))?;
+            files::write(
+                &mount.join(format!("f{count}")),
+                &files::noise(count, SMALL),
+            )?;
             count += 1;
         }
         for i in 1..=3 {
@@ -348,7 +448,11 @@ fn all_are_killed_one_is_wiped_and_nothing_is_lost() -> Result<()> {
         check_files(&mount, count).with_context(|| format!("round {round}"))?;
     }
     let leader = cluster.leader()?;
-    let wiped = if leader == "meta-3" { "meta-2" } else { "meta-3" };
+    let wiped = if leader == "meta-3" {
+        "meta-2"
+    } else {
+        "meta-3"
+    };
     cluster.kill(wiped)?;
     fs::remove_dir_all(cluster.data_dir(wiped))?;
     cluster.start_joining(wiped)?;
@@ -365,7 +469,13 @@ fn tree(root: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(root)? {
         let path = entry?.path();
-        found.insert(path.file_name().context("a name")?.to_string_lossy().into_owned(), fs::read(&path)?);
+        found.insert(
+            path.file_name()
+                .context("a name")?
+                .to_string_lossy()
+                .into_owned(),
+            fs::read(&path)?,
+        );
     }
     Ok(found)
 }
@@ -377,29 +487,45 @@ fn dfs_meta(args: &[&str]) -> Result<cluster::Output> {
 
 /// Checks that a snapshot that was asked for is there.
 fn writes_a_snapshot(cluster: &Cluster) -> Result<()> {
-    let written: Value = serde_json::from_str(&cluster.dfsctl_ok(&["meta", "snapshot", "--json"])?)?;
+    let written: Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["meta", "snapshot", "--json"])?)?;
     let upto = written["applied_index"].as_u64().context("an index")?;
-    let nodes: Vec<Value> = serde_json::from_str(&cluster.dfsctl_ok(&["meta", "status", "--json"])?)?;
-    ensure!(upto > 0 && nodes.iter().any(|node| node["snapshot_index"] == upto), "{written} {nodes:?}");
+    let nodes: Vec<Value> =
+        serde_json::from_str(&cluster.dfsctl_ok(&["meta", "status", "--json"])?)?;
+    ensure!(
+        upto > 0 && nodes.iter().any(|node| node["snapshot_index"] == upto),
+        "{written} {nodes:?}"
+    );
     Ok(())
 }
 
 #[test]
 fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
-    let mut cluster = Cluster::builder().metas(3).meta_flag("--gc-grace", "1s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .meta_flag("--gc-grace", "1s")
+        .faults()
+        .start()?;
     let mut mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
     for i in 0..20 {
-        files::write(&mount.join(format!("d/old{i}")), &files::noise(i, SMALL * 7))?;
+        files::write(
+            &mount.join(format!("d/old{i}")),
+            &files::noise(i, SMALL * 7),
+        )?;
     }
     let before = tree(&mount.join("d"))?;
     let backup = cluster.scratch()?.join("meta.backup").display().to_string();
     println!("{}", cluster.dfsctl_ok(&["meta", "backup", &backup])?);
-    let told: Value =
-        serde_json::from_str(&cluster::dfsctl(&["meta", "backup", "--verify", &backup, "--json"])?.stdout)?;
+    let told: Value = serde_json::from_str(
+        &cluster::dfsctl(&["meta", "backup", "--verify", &backup, "--json"])?.stdout,
+    )?;
     ensure!(told["backup"]["inodes"].as_u64() >= Some(22), "{told}");
     for i in 0..10 {
-        files::write(&mount.join(format!("d/new{i}")), &files::noise(100 + i, SMALL))?;
+        files::write(
+            &mount.join(format!("d/new{i}")),
+            &files::noise(100 + i, SMALL),
+        )?;
     }
     cluster.wait_healthy()?;
     writes_a_snapshot(&cluster)?;
@@ -421,41 +547,84 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     fs::write(&damaged, bytes)?;
     let data = cluster.data_dir("meta-1").display().to_string();
     let address = cluster.meta_address(1);
-    let restore = |from: &str| dfs_meta(&["restore", "--from", from, "--data-dir", &data, "--advertise", &address]);
+    let restore = |from: &str| {
+        dfs_meta(&[
+            "restore",
+            "--from",
+            from,
+            "--data-dir",
+            &data,
+            "--advertise",
+            &address,
+        ])
+    };
     let output = restore(&damaged)?;
-    ensure!(output.code != 0 && output.stderr.contains("damaged"), "{output:?}");
+    ensure!(
+        output.code != 0 && output.stderr.contains("damaged"),
+        "{output:?}"
+    );
     ensure!(!Path::new(&data).exists(), "nothing was made of it");
-    let from = ["--from", &backup, "--data-dir", &data, "--advertise", &address, "--json"];
+    let from = [
+        "--from",
+        &backup,
+        "--data-dir",
+        &data,
+        "--advertise",
+        &address,
+        "--json",
+    ];
     let output = cluster::dfsctl(&[&["meta", "restore"], &from[..]].concat())?;
     ensure!(output.code == 0, "{output:?}");
     let restored: Value = serde_json::from_str(&output.stdout)?;
-    ensure!(restored["data_dir"] == data && restored["backup"] == told["backup"], "{restored} {told}");
+    ensure!(
+        restored["data_dir"] == data && restored["backup"] == told["backup"],
+        "{restored} {told}"
+    );
     let output = restore(&backup)?;
-    ensure!(output.code != 0 && output.stderr.contains("never overwrites"), "{output:?}");
+    ensure!(
+        output.code != 0 && output.stderr.contains("never overwrites"),
+        "{output:?}"
+    );
 
     cluster.start("meta-1")?;
     cluster.forget_meta(2);
     cluster.forget_meta(3);
     cluster.wait_alive(3)?;
     mount.start_again()?;
-    ensure!(tree(&mount.join("d"))? == before, "the tree is as of the backup");
+    ensure!(
+        tree(&mount.join("d"))? == before,
+        "the tree is as of the backup"
+    );
     let status = cluster.dfsctl_ok(&["meta", "status"])?;
     ensure!(status.contains("restored from a backup"), "{status}");
     cluster.wait_healthy()?;
-    ensure!(cluster.count_chunk_files()? == chunks, "nothing that was written since was deleted");
+    ensure!(
+        cluster.count_chunk_files()? == chunks,
+        "nothing that was written since was deleted"
+    );
 
     // The surviving old node must not be able to join again.
     fs::rename(&kept, cluster.data_dir("meta-2"))?;
     cluster.start("meta-2")?;
     let ended = cluster.node("meta-2").wait_exit()?;
     let log = fs::read_to_string(cluster.log("meta-2"))?;
-    ensure!(!ended.success() && log.contains("restored or rescued"), "{log}");
+    ensure!(
+        !ended.success() && log.contains("restored or rescued"),
+        "{log}"
+    );
 
     files::write(&mount.join("d/later"), b"later")?;
     let refused = cluster.dfsctl(&["meta", "restore-finish"])?;
-    ensure!(refused.code == 2 && refused.stderr.contains("--yes"), "{refused:?}");
+    ensure!(
+        refused.code == 2 && refused.stderr.contains("--yes"),
+        "{refused:?}"
+    );
     cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
-    ensure!(!cluster.dfsctl_ok(&["meta", "status"])?.contains("restored from a backup"));
+    ensure!(
+        !cluster
+            .dfsctl_ok(&["meta", "status"])?
+            .contains("restored from a backup")
+    );
     cluster.finish([mount])
 }
 
@@ -470,7 +639,10 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     // Ensure that the surviving node has the complete log, because some writes may have reached only the other two.
     wait::until("all have the whole log", || {
         cluster.status().is_ok_and(|status| {
-            let members = status["meta"]["members"].as_array().cloned().unwrap_or_default();
+            let members = status["meta"]["members"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             members.len() == 3 && members.iter().all(|member| member["lag"] == 0)
         })
     })?;
@@ -483,10 +655,22 @@ fn the_last_metadata_node_is_rescued() -> Result<()> {
     }
     let data = cluster.data_dir(left).display().to_string();
     let output = dfs_meta(&["rescue", "--data-dir", &data])?;
-    ensure!(output.code != 0 && output.stdout.contains("what may be lost"), "{output:?}");
+    ensure!(
+        output.code != 0 && output.stdout.contains("what may be lost"),
+        "{output:?}"
+    );
     let output = dfs_meta(&["rescue", "--data-dir", &data, "--confirm", "1"])?;
-    ensure!(output.code != 0 && output.stderr.contains("nothing was changed"), "{output:?}");
-    let index = output.stderr.trim().rsplit(' ').next().context("the index")?.to_owned();
+    ensure!(
+        output.code != 0 && output.stderr.contains("nothing was changed"),
+        "{output:?}"
+    );
+    let index = output
+        .stderr
+        .trim()
+        .rsplit(' ')
+        .next()
+        .context("the index")?
+        .to_owned();
     let output = dfs_meta(&["rescue", "--data-dir", &data, "--confirm", &index])?;
     ensure!(output.code == 0, "{output:?}");
     println!("{}", output.stdout);

@@ -18,7 +18,10 @@ fn a_large_file_stays_within_the_memory_budgets() -> Result<()> {
     let written = files::write_noise(&path, 42, gib << 30)?;
     limits(&mut cluster, mount.process().peak_memory()?)?;
     mount.remount()?;
-    ensure!(files::sha256(&path)? == written, "the bytes that came back are others");
+    ensure!(
+        files::sha256(&path)? == written,
+        "the bytes that came back are others"
+    );
     limits(&mut cluster, mount.process().peak_memory()?)?;
     cluster.finish([mount])
 }
@@ -29,7 +32,12 @@ fn limits(cluster: &mut Cluster, mount: u64) -> Result<()> {
     for node in cluster.nodes() {
         let peak = node.peak_memory()?;
         eprintln!("{}: peak {} MiB", node.name(), peak / MIB);
-        ensure!(peak < 256 * MIB, "{} needed {} MiB", node.name(), peak / MIB);
+        ensure!(
+            peak < 256 * MIB,
+            "{} needed {} MiB",
+            node.name(),
+            peak / MIB
+        );
     }
     Ok(())
 }

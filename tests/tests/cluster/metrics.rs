@@ -27,19 +27,43 @@ struct Page {
 impl Page {
     fn fetch(address: &str) -> Result<Self> {
         let mut stream = TcpStream::connect(address).with_context(|| address.to_owned())?;
-        write!(stream, "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+        )?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
-        let (head, text) = answer.split_once("\r\n\r\n").context("no end of the headers")?;
-        ensure!(head.starts_with("HTTP/1.1 200 ") && text.ends_with("# EOF\n"), "{answer}");
-        let typed = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-        let name =
-            |(name, kind): (&str, &str)| if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
-        let samples = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
-            let (series, value) = line.rsplit_once(' ').context("no value")?;
-            Ok((series.to_owned(), value.parse().with_context(|| line.to_owned())?))
-        });
-        Ok(Self { names: typed.map(name).collect(), values: samples.collect::<Result<_>>()? })
+        let (head, text) = answer
+            .split_once("\r\n\r\n")
+            .context("no end of the headers")?;
+        ensure!(
+            head.starts_with("HTTP/1.1 200 ") && text.ends_with("# EOF\n"),
+            "{answer}"
+        );
+        let typed = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let name = |(name, kind): (&str, &str)| {
+            if kind == "counter" {
+                format!("{name}_total")
+            } else {
+                name.to_owned()
+            }
+        };
+        let samples = text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .map(|line| {
+                let (series, value) = line.rsplit_once(' ').context("no value")?;
+                Ok((
+                    series.to_owned(),
+                    value.parse().with_context(|| line.to_owned())?,
+                ))
+            });
+        Ok(Self {
+            names: typed.map(name).collect(),
+            values: samples.collect::<Result<_>>()?,
+        })
     }
 
     fn get(&self, series: &str) -> Result<f64> {
@@ -57,7 +81,10 @@ fn address(cluster: &Cluster, number: usize) -> Result<String> {
 
 /// A cluster whose processes serve metrics, and the addresses for that.
 fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
-    let mut cluster = Cluster::builder().storage_flag("--scrub-interval", "1s").faults().describe()?;
+    let mut cluster = Cluster::builder()
+        .storage_flag("--scrub-interval", "1s")
+        .faults()
+        .describe()?;
     let names: Vec<String> = cluster.nodes().map(|node| node.name().to_owned()).collect();
     let mut addresses = BTreeMap::new();
     for (number, name) in names.into_iter().enumerate() {
@@ -73,23 +100,42 @@ fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
 fn agree(page: &Page, status: &Value) -> Result<()> {
     let same = |series: &str, value: &Value| {
         let found = page.get(series)?;
-        ensure!(value.as_f64() == Some(found), "{series} is {found}, but the status says {value}");
+        ensure!(
+            value.as_f64() == Some(found),
+            "{series} is {found}, but the status says {value}"
+        );
         Ok(())
     };
     for class in ["missing", "endangered", "under_replicated"] {
         same(&format!("dfs_chunks_{class}"), &status["chunks"][class])?;
     }
-    for (live, class) in ["0", "1", "2", "3", "4+"].iter().zip(status["copies"].as_array().context("copies")?) {
-        same(&format!("dfs_chunks{{live_copies=\"{live}\"}}"), &class["chunks"])?;
+    for (live, class) in ["0", "1", "2", "3", "4+"]
+        .iter()
+        .zip(status["copies"].as_array().context("copies")?)
+    {
+        same(
+            &format!("dfs_chunks{{live_copies=\"{live}\"}}"),
+            &class["chunks"],
+        )?;
     }
     same("dfs_inodes", &status["inodes"])?;
     same("dfs_sessions", &status["sessions"])?;
-    same("dfs_repair_lacking_copies", &status["repair"]["lacking_copies"])?;
+    same(
+        "dfs_repair_lacking_copies",
+        &status["repair"]["lacking_copies"],
+    )?;
     for node in status["nodes"].as_array().context("nodes")? {
-        let (name, state) = (node["name"].as_str().context("name")?, node["state"].as_str().context("state")?);
+        let name = node["name"].as_str().context("name")?;
+        let state = node["state"].as_str().context("state")?;
         let labels = format!("node=\"{name}\",id=\"{}\"", node["id"]);
-        same(&format!("dfs_node_used_bytes{{{labels}}}"), &node["used_bytes"])?;
-        same(&format!("dfs_node_capacity_bytes{{{labels}}}"), &node["capacity_bytes"])?;
+        same(
+            &format!("dfs_node_used_bytes{{{labels}}}"),
+            &node["used_bytes"],
+        )?;
+        same(
+            &format!("dfs_node_capacity_bytes{{{labels}}}"),
+            &node["capacity_bytes"],
+        )?;
         ensure!(page.get(&format!("dfs_node_state{{{labels},state=\"{state}\"}}"))? == 1.0);
     }
     Ok(())
@@ -124,15 +170,27 @@ fn metrics_say_what_the_status_says() -> Result<()> {
     ensure!(page.get("dfs_mount_written_bytes_total")? == bytes + 1.0);
     ensure!(page.get("dfs_mount_read_bytes_total")? >= bytes);
     ensure!(page.get("dfs_mount_publications_total")? >= 2.0);
-    ensure!(page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"refused\"}")? == 1.0);
+    ensure!(
+        page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"refused\"}")?
+            == 1.0
+    );
     let stored = |name: &str| Page::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
-    ensure!(stored("storage-1")? + stored("storage-2")? + stored("storage-3")? >= 3.0 * (bytes + 1.0));
+    ensure!(
+        stored("storage-1")? + stored("storage-2")? + stored("storage-3")? >= 3.0 * (bytes + 1.0)
+    );
 
     every_name_is_documented(&addresses, &at_mount)?;
 
     let status = cluster.status()?;
-    let node = status["nodes"].as_array().into_iter().flatten().find(|node| node["name"] == "storage-1");
-    let dead = format!("dfs_node_state{{node=\"storage-1\",id=\"{}\",state=\"dead\"}}", node.context("listed")?["id"]);
+    let node = status["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|node| node["name"] == "storage-1");
+    let dead = format!(
+        "dfs_node_state{{node=\"storage-1\",id=\"{}\",state=\"dead\"}}",
+        node.context("listed")?["id"]
+    );
     cluster.kill("storage-1")?;
     wait::until("storage-1 is dead", || {
         let page = Page::fetch(&addresses["meta-1"]);
@@ -148,16 +206,23 @@ fn metrics_say_what_the_status_says() -> Result<()> {
 #[test]
 fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
     let (mut cluster, addresses) = cluster()?;
-    let (writer, reader) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
     let content = noise(1, 16 * CHUNK);
     files::write(&writer.join("f"), &content)?;
     cluster.wait_healthy()?;
     let sent = || -> Result<f64> {
-        let nodes = addresses.iter().filter(|(name, _)| name.starts_with("storage"));
-        nodes.map(|(_, address)| Page::fetch(address)?.get("dfs_storage_read_bytes_total")).sum()
+        let nodes = addresses
+            .iter()
+            .filter(|(name, _)| name.starts_with("storage"));
+        nodes
+            .map(|(_, address)| Page::fetch(address)?.get("dfs_storage_read_bytes_total"))
+            .sum()
     };
     let before = sent()?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || reader.join("f").exists())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        reader.join("f").exists()
+    })?;
     let file = File::open(reader.join("f"))?;
     let mut piece = [0; 4 << 10];
     for at in (0..content.len()).step_by(512 << 10) {
@@ -165,7 +230,8 @@ fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
         ensure!(piece == content[at..at + piece.len()], "at {at}");
     }
     // Blocks of 64 KiB are verified, so an eighth has to be fetched. A slow node may be replaced by a second one.
-    let (part, whole) = (sent()? - before, content.len() as f64);
+    let part = sent()? - before;
+    let whole = content.len() as f64;
     println!("{part} of {whole} bytes were fetched");
     ensure!(part < whole / 2.0, "{part} of {whole} bytes were fetched");
     // Whoever goes on without gaps gets everything.
@@ -178,31 +244,49 @@ fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
 fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str) -> Result<()> {
     let text = fs::read_to_string(bins::repository().join("docs/operations/monitoring.md"))?;
     let (_, section) = text.split_once("### All metrics").context("the section")?;
-    let rows = section.lines().skip_while(|line| !line.starts_with('|')).take_while(|line| line.starts_with('|'));
+    let rows = section
+        .lines()
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
-    let documented: BTreeSet<String> =
-        cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect();
+    let documented: BTreeSet<String> = cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .map(str::to_owned)
+        .collect();
     let rules = fs::read_to_string(bins::repository().join("docs/operations/examples/alerts.yml"))?;
     let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let unknown: Vec<_> = words.filter(|word| word.starts_with("dfs_") && !documented.contains(*word)).collect();
+    let unknown: Vec<_> = words
+        .filter(|word| word.starts_with("dfs_") && !documented.contains(*word))
+        .collect();
     ensure!(unknown.is_empty(), "the alerting rules use {unknown:?}");
     let mut exported = BTreeSet::new();
     let all = || -> Result<BTreeSet<String>> {
-        let pages = addresses.values().map(String::as_str).chain([at_mount]).map(Page::fetch);
-        Ok(pages.collect::<Result<Vec<_>>>()?.into_iter().flat_map(|page| page.names).collect())
+        let pages = addresses
+            .values()
+            .map(String::as_str)
+            .chain([at_mount])
+            .map(Page::fetch);
+        Ok(pages
+            .collect::<Result<Vec<_>>>()?
+            .into_iter()
+            .flat_map(|page| page.names)
+            .collect())
     };
     // A few appear only after the first scrub.
     let same = wait::until("the documented metrics are those that exist", || {
         exported = all().unwrap_or_default();
         exported == documented
     });
-    let (missing, unknown) = (exported.difference(&documented), documented.difference(&exported));
+    let missing = exported.difference(&documented);
+    let unknown = documented.difference(&exported);
     same.with_context(|| format!("not documented: {missing:?}, not exported: {unknown:?}"))
 }
 
 #[test]
 fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
-    let mut cluster = Cluster::builder().expect_log("tries again until the address is free").describe()?;
+    let mut cluster = Cluster::builder()
+        .expect_log("tries again until the address is free")
+        .describe()?;
     let mut taken = BTreeMap::new();
     for (number, name) in ["meta-1", "storage-1"].into_iter().enumerate() {
         let address = address(&cluster, number)?;
@@ -225,13 +309,22 @@ fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
 
 #[test]
 fn metrics_of_a_mount_survive_its_process() -> Result<()> {
-    let expected = ["the process that served the mount died", "tries again until the address is free"];
-    let cluster = expected.iter().fold(Cluster::builder(), |builder, line| builder.expect_log(line)).start()?;
+    let expected = [
+        "the process that served the mount died",
+        "tries again until the address is free",
+    ];
+    let cluster = expected
+        .iter()
+        .fold(Cluster::builder(), |builder, line| builder.expect_log(line))
+        .start()?;
     let address = address(&cluster, 9)?;
     let mount = Background::start(&cluster, "m", &format!("metrics={address}"))?;
     let until_restarts = |count: f64| {
         wait::until("the process serves metrics", || {
-            Page::fetch(&address).is_ok_and(|page| page.get("dfs_mount_restarts_total").is_ok_and(|it| it == count))
+            Page::fetch(&address).is_ok_and(|page| {
+                page.get("dfs_mount_restarts_total")
+                    .is_ok_and(|it| it == count)
+            })
         })
     };
     until_restarts(0.0)?;

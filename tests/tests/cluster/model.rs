@@ -49,7 +49,12 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let length = prop_oneof![Just(0usize), 1..200usize, 4000..5000usize, 100_000..140_000usize];
+    let length = prop_oneof![
+        Just(0usize),
+        1..200usize,
+        4000..5000usize,
+        100_000..140_000usize
+    ];
     let offset = prop_oneof![Just(0u64), 1..300u64, 4090..4100u64, 100_000..200_000u64];
     let byte = any::<u8>();
     prop_oneof![
@@ -99,7 +104,9 @@ fn run(root: &Path, op: &Op) -> Result<Vec<u8>, i32> {
             Op::Rename(from, to) => fs::rename(at(from), at(to))?,
             Op::Link(from, to) => fs::hard_link(at(from), at(to))?,
             Op::Symlink(target, path) => symlink(target, at(path))?,
-            Op::Chmod(path, mode) => fs::set_permissions(at(path), fs::Permissions::from_mode(*mode))?,
+            Op::Chmod(path, mode) => {
+                fs::set_permissions(at(path), fs::Permissions::from_mode(*mode))?
+            }
             Op::Copy(from, to) => drop(fs::copy(at(from), at(to))?),
             Op::ReadAt(path, offset, length) => {
                 let mut file = File::open(at(path))?;
@@ -117,7 +124,8 @@ fn run(root: &Path, op: &Op) -> Result<Vec<u8>, i32> {
 /// Describes each path below `dir`: type, permissions, links, and size and content or target. Also looks up every name
 /// that might exist, because the kernel caches names that do not exist.
 fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
-    let (mut found, mut dirs) = (BTreeMap::new(), vec![PathBuf::new()]);
+    let mut found = BTreeMap::new();
+    let mut dirs = vec![PathBuf::new()];
     while let Some(below) = dirs.pop() {
         for entry in fs::read_dir(dir.join(&below))? {
             let path = below.join(entry?.file_name());
@@ -131,12 +139,23 @@ fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
             } else {
                 ensure_plain(kind)?;
                 let bytes = fs::read(dir.join(&path))?;
-                format!("{} {} {}", meta.len(), bytes.len(), files::sha256_of(&bytes))
+                format!(
+                    "{} {} {}",
+                    meta.len(),
+                    bytes.len(),
+                    files::sha256_of(&bytes)
+                )
             };
-            found.insert(path, format!("{:o} {} {content}", meta.mode(), meta.nlink()));
+            found.insert(
+                path,
+                format!("{:o} {} {content}", meta.mode(), meta.nlink()),
+            );
         }
     }
-    for path in DIRS.iter().flat_map(|dir| NAMES.iter().map(|name| Path::new(dir).join(name))) {
+    for path in DIRS
+        .iter()
+        .flat_map(|dir| NAMES.iter().map(|name| Path::new(dir).join(name)))
+    {
         if let Err(error) = fs::metadata(dir.join(&path)) {
             found.insert(Path::new("absent").join(path), error.to_string());
         }
@@ -145,13 +164,23 @@ fn tree(dir: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
 }
 
 fn ensure_plain(kind: fs::FileType) -> io::Result<()> {
-    if kind.is_fifo() || kind.is_socket() { Err(io::Error::other("nobody makes such things here")) } else { Ok(()) }
+    if kind.is_fifo() || kind.is_socket() {
+        Err(io::Error::other("nobody makes such things here"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Runs the cases. Each operation is applied through one of the mounts, and all mounts must show its effect.
 fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
-    let cases = std::env::var("DFS_TEST_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(CASES);
-    let kept = concat!(env!("CARGO_MANIFEST_DIR"), "/proptest-regressions/model.txt");
+    let cases = std::env::var("DFS_TEST_CASES")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(CASES);
+    let kept = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/proptest-regressions/model.txt"
+    );
     let config = Config {
         cases,
         failure_persistence: Some(Box::new(FileFailurePersistence::Direct(kept))),
@@ -164,9 +193,13 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
         number.set(number.get() + 1);
         let name = format!("case-{}", number.get());
         let local = scratch.join(&name);
-        fs::create_dir(&local).and_then(|()| fs::create_dir(mounts[0].join(&name))).map_err(fail)?;
-        wait::within("the directory", wait::SEEN_WITHIN, || mounts.iter().all(|mount| mount.join(&name).is_dir()))
+        fs::create_dir(&local)
+            .and_then(|()| fs::create_dir(mounts[0].join(&name)))
             .map_err(fail)?;
+        wait::within("the directory", wait::SEEN_WITHIN, || {
+            mounts.iter().all(|mount| mount.join(&name).is_dir())
+        })
+        .map_err(fail)?;
         for (i, (op, who)) in steps.iter().enumerate() {
             // Earlier changes by other mounts must have arrived here.
             let expected = tree(&local).map_err(fail)?;
@@ -174,14 +207,22 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
                 tree(&mounts[*who].join(&name)).is_ok_and(|found| found == expected)
             })
             .map_err(|error| fail(format!("before step {i}, {op:?}: {error:#}\n{expected:#?}")))?;
-            let (wanted, found) = (run(&local, op), run(&mounts[*who].join(&name), op));
+            let wanted = run(&local, op);
+            let found = run(&mounts[*who].join(&name), op);
             if wanted != found {
-                return Err(fail(format!("step {i}, {op:?}: {:?} instead of {:?}", short(&found), short(&wanted))));
+                return Err(fail(format!(
+                    "step {i}, {op:?}: {:?} instead of {:?}",
+                    short(&found),
+                    short(&wanted)
+                )));
             }
             // A mount sees its own changes immediately.
-            let (wanted, found) = (tree(&local).map_err(fail)?, tree(&mounts[*who].join(&name)).map_err(fail)?);
+            let wanted = tree(&local).map_err(fail)?;
+            let found = tree(&mounts[*who].join(&name)).map_err(fail)?;
             if wanted != found {
-                return Err(fail(format!("after step {i}, {op:?}: {found:#?}\ninstead of {wanted:#?}")));
+                return Err(fail(format!(
+                    "after step {i}, {op:?}: {found:#?}\ninstead of {wanted:#?}"
+                )));
             }
         }
         let left = tree(&local).map_err(fail)?;
@@ -189,7 +230,9 @@ fn check(mounts: &[&Path], scratch: &Path) -> Result<()> {
             tree(&mounts[0].join(&name)).is_ok_and(|found| found == left)
         })
         .map_err(fail)?;
-        fs::remove_dir_all(&local).and_then(|()| fs::remove_dir_all(mounts[0].join(&name))).map_err(fail)
+        fs::remove_dir_all(&local)
+            .and_then(|()| fs::remove_dir_all(mounts[0].join(&name)))
+            .map_err(fail)
     });
     match outcome {
         Ok(()) => Ok(()),
@@ -219,7 +262,8 @@ fn a_mount_does_what_a_local_directory_does() -> Result<()> {
 #[test]
 fn two_mounts_do_together_what_a_local_directory_does() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     let scratch = cluster.scratch()?;
     check(&[one.path(), other.path()], &scratch)?;
     cluster.finish([one, other])

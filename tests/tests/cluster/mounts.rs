@@ -22,17 +22,26 @@ const HELPERS: [&str; 2] = ["/sbin/mount.dfs", "/sbin/mount.fuse.dfs"];
 
 /// Runs a program with user and group id `id` and the supplementary group `also`.
 fn as_user(id: u32, also: u32, program: &str, args: &[&str]) -> Result<cluster::Output> {
-    let (uid, gid, groups) = (format!("--reuid={id}"), format!("--regid={id}"), format!("--groups={also}"));
-    cluster::run(Path::new("setpriv"), &[&[&uid, &gid, &groups, program][..], args].concat())
+    let uid = format!("--reuid={id}");
+    let gid = format!("--regid={id}");
+    let groups = format!("--groups={also}");
+    cluster::run(
+        Path::new("setpriv"),
+        &[&[&uid, &gid, &groups, program][..], args].concat(),
+    )
 }
 
 /// Allows users other than root to enter the directory of the test.
 fn open_to_all(cluster: &Cluster) -> Result<()> {
-    Ok(fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o755))?)
+    Ok(fs::set_permissions(
+        cluster.dir(),
+        fs::Permissions::from_mode(0o755),
+    )?)
 }
 
 fn chmod(path: &Path, mode: u32) -> Result<()> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(|| path.display().to_string())
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+        .with_context(|| path.display().to_string())
 }
 
 fn text(path: &Path) -> &str {
@@ -43,8 +52,12 @@ fn text(path: &Path) -> &str {
 fn mount_options(path: &Path) -> Result<String> {
     let table = fs::read_to_string("/proc/self/mountinfo")?;
     let place = text(path).replace(' ', "\\040");
-    let line = table.lines().find(|line| line.split(' ').nth(4) == Some(&place));
-    Ok(line.with_context(|| format!("{} is not mounted", path.display()))?.to_owned())
+    let line = table
+        .lines()
+        .find(|line| line.split(' ').nth(4) == Some(&place));
+    Ok(line
+        .with_context(|| format!("{} is not mounted", path.display()))?
+        .to_owned())
 }
 
 #[test]
@@ -53,15 +66,24 @@ fn a_mount_by_root_serves_all_users_and_the_kernel_checks_their_rights() -> Resu
     open_to_all(&cluster)?;
     let mount = cluster.mount()?;
     chmod(mount.path(), 0o755)?;
-    let (open, closed, shared) = (mount.join("open"), mount.join("closed"), mount.join("shared"));
+    let open = mount.join("open");
+    let closed = mount.join("closed");
+    let shared = mount.join("shared");
     for (path, mode) in [(&open, 0o644), (&closed, 0o600), (&shared, 0o660)] {
         files::write(path, b"words")?;
         chmod(path, mode)?;
     }
     std::os::unix::fs::chown(&shared, Some(0), Some(3))?;
-    let reads = |path: &Path, also| as_user(1, also, "cat", &[text(path)]).map(|output| output.code == 0);
-    ensure!(reads(&open, 1)? && !reads(&closed, 1)?, "bits for others count");
-    ensure!(!reads(&shared, 1)? && reads(&shared, 3)?, "supplementary groups count");
+    let reads =
+        |path: &Path, also| as_user(1, also, "cat", &[text(path)]).map(|output| output.code == 0);
+    ensure!(
+        reads(&open, 1)? && !reads(&closed, 1)?,
+        "bits for others count"
+    );
+    ensure!(
+        !reads(&shared, 1)? && reads(&shared, 3)?,
+        "supplementary groups count"
+    );
     let denied = as_user(1, 1, "touch", &[text(&mount.join("new"))])?;
     ensure!(denied.stderr.contains("Permission denied"), "{denied:?}");
     // In a directory with the sticky bit, all users may create files, but only remove their own.
@@ -70,9 +92,18 @@ fn a_mount_by_root_serves_all_users_and_the_kernel_checks_their_rights() -> Resu
     chmod(&tmp, 0o1777)?;
     let own = tmp.join("own");
     ensure!(as_user(1, 1, "touch", &[text(&own)])?.code == 0);
-    ensure!(fs::metadata(&own)?.uid() == 1, "a new file belongs to its maker");
-    ensure!(as_user(2, 2, "rm", &["-f", text(&own)])?.code != 0, "the sticky bit protects it");
-    ensure!(as_user(2, 2, "chown", &["2", text(&own)])?.code != 0, "only root gives files away");
+    ensure!(
+        fs::metadata(&own)?.uid() == 1,
+        "a new file belongs to its maker"
+    );
+    ensure!(
+        as_user(2, 2, "rm", &["-f", text(&own)])?.code != 0,
+        "the sticky bit protects it"
+    );
+    ensure!(
+        as_user(2, 2, "chown", &["2", text(&own)])?.code != 0,
+        "only root gives files away"
+    );
     ensure!(as_user(1, 1, "rm", &[text(&own)])?.code == 0);
     cluster.finish([mount])
 }
@@ -83,26 +114,57 @@ fn setuid_and_devices_require_suid_and_dev_options() -> Result<()> {
     open_to_all(&cluster)?;
     let mut mount = cluster.mount_with("suid,dev")?;
     chmod(mount.path(), 0o755)?;
-    let (id, null) = (mount.join("id"), mount.join("null"));
+    let id = mount.join("id");
+    let null = mount.join("null");
     fs::copy("/usr/bin/id", &id)?;
     chmod(&id, 0o4755)?;
     files::run("mknod", &["-m", "666", text(&null), "c", "1", "3"])?;
-    ensure!(as_user(1, 1, text(&id), &["-u"])?.stdout.trim() == "0", "set-user-id counts");
+    ensure!(
+        as_user(1, 1, text(&id), &["-u"])?.stdout.trim() == "0",
+        "set-user-id counts"
+    );
     fs::write(&null, b"gone")?;
     // As on any file system, writing to a program clears its set-user-id bit.
     let writable = mount.join("writable");
     files::write(&writable, b"x")?;
     chmod(&writable, 0o4777)?;
-    ensure!(as_user(1, 1, "sh", &["-c", &format!("echo y >> {}", text(&writable))])?.code == 0);
-    ensure!(fs::metadata(&writable)?.mode() & 0o7777 == 0o777, "{:o}", fs::metadata(&writable)?.mode());
+    ensure!(
+        as_user(
+            1,
+            1,
+            "sh",
+            &["-c", &format!("echo y >> {}", text(&writable))]
+        )?
+        .code
+            == 0
+    );
+    ensure!(
+        fs::metadata(&writable)?.mode() & 0o7777 == 0o777,
+        "{:o}",
+        fs::metadata(&writable)?.mode()
+    );
     mount.stop()?;
     let mut mount = cluster.mount()?;
-    ensure!(as_user(1, 1, text(&mount.join("id")), &["-u"])?.stdout.trim() == "1", "nosuid is the default");
-    ensure!(errno(File::open(mount.join("null"))) == libc::EACCES, "nodev is the default");
+    ensure!(
+        as_user(1, 1, text(&mount.join("id")), &["-u"])?
+            .stdout
+            .trim()
+            == "1",
+        "nosuid is the default"
+    );
+    ensure!(
+        errno(File::open(mount.join("null"))) == libc::EACCES,
+        "nodev is the default"
+    );
     mount.stop()?;
     let mount = cluster.mount_with("noexec,noatime")?;
     let line = mount_options(mount.path())?;
-    ensure!(["nosuid", "nodev", "noexec", "noatime"].iter().all(|option| line.contains(option)), "{line}");
+    ensure!(
+        ["nosuid", "nodev", "noexec", "noatime"]
+            .iter()
+            .all(|option| line.contains(option)),
+        "{line}"
+    );
     ensure!(errno(File::open(mount.join("null"))) == libc::EACCES);
     ensure!(as_user(1, 1, text(&mount.join("id")), &["-u"])?.code != 0);
     cluster.finish([mount])
@@ -166,19 +228,50 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
     chmod(&tools.join("fusermount3"), 0o4755)?;
     let search = format!("PATH={}:/usr/bin:/bin", text(&tools));
     let _unmount = Unmount(place.clone());
-    let mounted = as_user(1, 1, "env", &[&search, text(&program), &cluster.meta_addresses(), text(&place)])?;
+    let mounted = as_user(
+        1,
+        1,
+        "env",
+        &[
+            &search,
+            text(&program),
+            &cluster.meta_addresses(),
+            text(&place),
+        ],
+    )?;
     ensure!(mounted.code == 0, "{mounted:?}");
     let line = mount_options(&place)?;
-    ensure!(line.contains("nosuid") && line.contains("nodev") && line.contains("user_id=1"), "{line}");
+    ensure!(
+        line.contains("nosuid") && line.contains("nodev") && line.contains("user_id=1"),
+        "{line}"
+    );
     ensure!(as_user(1, 1, "ls", &[text(&place)])?.code == 0);
-    ensure!(as_user(2, 2, "ls", &[text(&place)])?.code != 0 && fs::read_dir(&place).is_err(), "not even root");
-    let refused = as_user(1, 1, text(&program), &[&cluster.meta_addresses(), text(&place), "-o", "remount,ro"])?;
+    ensure!(
+        as_user(2, 2, "ls", &[text(&place)])?.code != 0 && fs::read_dir(&place).is_err(),
+        "not even root"
+    );
+    let refused = as_user(
+        1,
+        1,
+        text(&program),
+        &[&cluster.meta_addresses(), text(&place), "-o", "remount,ro"],
+    )?;
     ensure!(refused.code != 0, "{refused:?}");
     // The file descriptor provided by fusermount3 also works for the next process.
     ensure!(as_user(1, 1, "touch", &[text(&place.join("f"))])?.code == 0);
-    let pid = |line: &str| line.split_whitespace().last().and_then(|pid| pid.parse().ok());
+    let pid = |line: &str| {
+        line.split_whitespace()
+            .last()
+            .and_then(|pid| pid.parse().ok())
+    };
     let server = files::run("pgrep", &["-u", "1", "-x", "mount.dfs"])?;
-    dfs_tests::process::send(server.lines().find_map(pid).context("a process of the mount")?, libc::SIGKILL)?;
+    dfs_tests::process::send(
+        server
+            .lines()
+            .find_map(pid)
+            .context("a process of the mount")?,
+        libc::SIGKILL,
+    )?;
     ensure!(as_user(1, 1, "rm", &[text(&place.join("f"))])?.code == 0);
     let unmounted = as_user(1, 1, "env", &[&search, "fusermount3", "-u", text(&place)])?;
     ensure!(unmounted.code == 0, "{unmounted:?}");
@@ -189,28 +282,47 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
 fn published_files_cannot_be_written_with_write_once() -> Result<()> {
     let mut cluster = Cluster::builder().expect_log("write_once").start()?;
     let mount = cluster.mount_with("write_once")?;
-    let (path, new) = (mount.join("f"), mount.join("f.new"));
+    let path = mount.join("f");
+    let new = mount.join("f.new");
     let mut file = File::create(&path)?;
     file.write_all(b"one")?;
     file.sync_all()?;
     file.write_all(b" two")?;
     file.set_len(6)?;
     files::close(file)?;
-    ensure!(fs::read(&path)? == b"one tw", "its maker may go on writing until it closes");
+    ensure!(
+        fs::read(&path)? == b"one tw",
+        "its maker may go on writing until it closes"
+    );
     for (what, outcome) in [
         ("append", File::options().append(true).open(&path)),
         ("in place", File::options().write(true).open(&path)),
-        ("read and write", File::options().read(true).write(true).open(&path)),
+        (
+            "read and write",
+            File::options().read(true).write(true).open(&path),
+        ),
         ("empty it", File::create(&path)),
     ] {
         ensure!(errno(outcome) == libc::EPERM, "{what}");
     }
-    let truncated = Command::new("truncate").args(["-s", "1"]).arg(&path).output()?;
-    ensure!(String::from_utf8_lossy(&truncated.stderr).contains("not permitted"), "{truncated:?}");
+    let truncated = Command::new("truncate")
+        .args(["-s", "1"])
+        .arg(&path)
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&truncated.stderr).contains("not permitted"),
+        "{truncated:?}"
+    );
     ensure!(fs::read(&path)? == b"one tw");
     let log = fs::read_to_string(cluster.log("mnt-1"))?;
-    let lines: Vec<_> = log.lines().filter(|line| line.contains("write_once")).collect();
-    ensure!(lines.len() == 1 && lines[0].contains("rename"), "one line with the cause and the cure: {lines:?}");
+    let lines: Vec<_> = log
+        .lines()
+        .filter(|line| line.contains("write_once"))
+        .collect();
+    ensure!(
+        lines.len() == 1 && lines[0].contains("rename"),
+        "one line with the cause and the cure: {lines:?}"
+    );
     // The suggested remedy works. Removing, renaming and changing attributes work as usual.
     files::write(&new, b"two")?;
     fs::rename(&new, &path)?;
@@ -228,28 +340,61 @@ fn a_part_of_the_tree_can_be_mounted() -> Result<()> {
     files::write(&whole.join("a/b/c/f"), b"x")?;
     files::write(&whole.join("a/file"), b"x")?;
     let source = format!("{}:/a/b", cluster.meta_addresses());
-    let part = Mount::start(&source, &cluster.dir().join("part"), "", cluster.log("part"))?;
+    let part = Mount::start(
+        &source,
+        &cluster.dir().join("part"),
+        "",
+        cluster.log("part"),
+    )?;
     ensure!(mount_options(part.path())?.contains(&source));
     ensure!(fs::read(part.join("c/f"))? == b"x");
     ensure!(files::names(part.path())? == ["c"]);
     // Neither `..` nor its inode number leads out of the subtree.
-    ensure!(part.join("c/../../of-nobody").parent().is_some_and(|path| !path.join("file").exists()));
+    ensure!(
+        part.join("c/../../of-nobody")
+            .parent()
+            .is_some_and(|path| !path.join("file").exists())
+    );
     let above = fs::metadata(part.join(".."))?;
-    ensure!(above.ino() == fs::metadata(cluster.dir())?.ino() && above.dev() == fs::metadata(cluster.dir())?.dev());
+    ensure!(
+        above.ino() == fs::metadata(cluster.dir())?.ino()
+            && above.dev() == fs::metadata(cluster.dir())?.dev()
+    );
     let listed = files::run("ls", &["-ai", text(part.path())])?;
-    let numbers: Vec<_> = listed.lines().filter_map(|line| line.split_whitespace().next()).take(2).collect();
-    ensure!(numbers[0] == fs::metadata(whole.join("a/b"))?.ino().to_string(), "{listed}");
+    let numbers: Vec<_> = listed
+        .lines()
+        .filter_map(|line| line.split_whitespace().next())
+        .take(2)
+        .collect();
+    ensure!(
+        numbers[0] == fs::metadata(whole.join("a/b"))?.ino().to_string(),
+        "{listed}"
+    );
     files::write(&part.join("g"), b"y")?;
-    wait::within("the other mount sees it", wait::SEEN_WITHIN, || fs::read(whole.join("a/b/g")).is_ok())?;
-    for (path, word) in [("/a/none", "/a/none"), ("/a/file", "directory"), ("/a/../a", "..")] {
+    wait::within("the other mount sees it", wait::SEEN_WITHIN, || {
+        fs::read(whole.join("a/b/g")).is_ok()
+    })?;
+    for (path, word) in [
+        ("/a/none", "/a/none"),
+        ("/a/file", "directory"),
+        ("/a/../a", ".."),
+    ] {
         let source = format!("{}:{path}", cluster.meta_addresses());
-        let refused = cluster::run(&bins::path("mount.dfs")?, &[&source, text(&cluster.scratch()?)])?;
-        ensure!(refused.code != 0 && refused.stderr.contains(word), "{path}: {refused:?}");
+        let refused = cluster::run(
+            &bins::path("mount.dfs")?,
+            &[&source, text(&cluster.scratch()?)],
+        )?;
+        ensure!(
+            refused.code != 0 && refused.stderr.contains(word),
+            "{path}: {refused:?}"
+        );
     }
     // When the mounted directory is removed, operations fail with a clear error, and umount still works.
     fs::remove_dir_all(whole.join("a/b"))?;
     let is_stale = |error: std::io::Error| error.raw_os_error() == Some(libc::ESTALE);
-    wait::within("the mount notices", wait::SEEN_WITHIN, || fs::metadata(part.path()).is_err_and(is_stale))?;
+    wait::within("the mount notices", wait::SEEN_WITHIN, || {
+        fs::metadata(part.path()).is_err_and(is_stale)
+    })?;
     cluster.finish([part, whole])
 }
 
@@ -282,10 +427,21 @@ impl Drop for Helpers {
 fn mount_fstab_remount_and_umount_work() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let _helpers = Helpers::install()?;
-    let (place, source) = (cluster.dir().join("a place"), format!("{}:/", cluster.meta_addresses()));
+    let place = cluster.dir().join("a place");
+    let source = format!("{}:/", cluster.meta_addresses());
     fs::create_dir(&place)?;
     let _unmount = Unmount(place.clone());
-    files::run("mount", &["-t", "dfs", &source, text(&place), "-o", "rw,noatime,nofail,_netdev,x-systemd.automount"])?;
+    files::run(
+        "mount",
+        &[
+            "-t",
+            "dfs",
+            &source,
+            text(&place),
+            "-o",
+            "rw,noatime,nofail,_netdev,x-systemd.automount",
+        ],
+    )?;
     files::write(&place.join("f"), b"x")?;
     let mountpoint = cluster::run(Path::new("mountpoint"), &["-q", text(&place)])?;
     ensure!(mountpoint.code == 0, "{mountpoint:?}");
@@ -305,10 +461,19 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     ensure!(fs::read(place.join("g"))? == b"y");
     ensure!(mount_options(&place)?.contains("noexec"));
     files::run("umount", &[text(&place)])?;
-    let unknown = cluster::run(Path::new("mount"), &["-t", "dfs", &source, text(&place), "-o", "colour=red"])?;
-    ensure!(unknown.code != 0 && unknown.stderr.contains("colour=red"), "{unknown:?}");
+    let unknown = cluster::run(
+        Path::new("mount"),
+        &["-t", "dfs", &source, text(&place), "-o", "colour=red"],
+    )?;
+    ensure!(
+        unknown.code != 0 && unknown.stderr.contains("colour=red"),
+        "{unknown:?}"
+    );
     let none = cluster::run(&program, &[&source, text(&place), "-o", "remount,ro"])?;
-    ensure!(none.code != 0 && none.stderr.contains("not a dfs mount"), "{none:?}");
+    ensure!(
+        none.code != 0 && none.stderr.contains("not a dfs mount"),
+        "{none:?}"
+    );
     cluster.finish([])
 }
 
@@ -318,13 +483,23 @@ fn what_is_missing_is_said() -> Result<()> {
     let program = bins::path("mount.dfs")?;
     let place = text(dir.path());
     let away = cluster::run(&program, &["127.0.0.1:1:/x", place, "-o", "timeout=2s"])?;
-    ensure!(away.code == 32 && away.stderr.contains("127.0.0.1:1") && away.stderr.contains("dfsctl"), "{away:?}");
+    ensure!(
+        away.code == 32 && away.stderr.contains("127.0.0.1:1") && away.stderr.contains("dfsctl"),
+        "{away:?}"
+    );
     // Without the device, in a mount namespace with an empty /dev.
     let cluster = Cluster::builder().start()?;
     let empty_dev = "mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3";
-    let without_device = format!("{empty_dev} && exec {} {} {place}", text(&program), cluster.meta_addresses());
+    let without_device = format!(
+        "{empty_dev} && exec {} {} {place}",
+        text(&program),
+        cluster.meta_addresses()
+    );
     let output = cluster::run(Path::new("unshare"), &["-m", "sh", "-c", &without_device])?;
-    ensure!(output.code == 32 && output.stderr.contains("/dev/fuse is missing"), "{output:?}");
+    ensure!(
+        output.code == 32 && output.stderr.contains("/dev/fuse is missing"),
+        "{output:?}"
+    );
     // Without fusermount3, as a user who needs it.
     open_to_all(&cluster)?;
     let copy = cluster.dir().join("mount.dfs");
@@ -334,6 +509,9 @@ fn what_is_missing_is_said() -> Result<()> {
     std::os::unix::fs::chown(&mine, Some(1), Some(1))?;
     let args = [text(&copy), &cluster.meta_addresses(), text(&mine)];
     let output = as_user(1, 1, "env", &[&["PATH=/nowhere"][..], &args].concat())?;
-    ensure!(output.code == 32 && output.stderr.contains("install the package fuse3"), "{output:?}");
+    ensure!(
+        output.code == 32 && output.stderr.contains("install the package fuse3"),
+        "{output:?}"
+    );
     cluster.finish([])
 }

@@ -20,8 +20,14 @@ fn a_name_has_at_most_255_bytes() -> Result<()> {
         ("mkdir", files::errno(fs::create_dir(&too_long))),
         ("stat", files::errno(fs::metadata(&too_long))),
         ("unlink", files::errno(fs::remove_file(&too_long))),
-        ("rename", files::errno(fs::rename(mount.join("d"), &too_long))),
-        ("symlink", files::errno(std::os::unix::fs::symlink("x", &too_long))),
+        (
+            "rename",
+            files::errno(fs::rename(mount.join("d"), &too_long)),
+        ),
+        (
+            "symlink",
+            files::errno(std::os::unix::fs::symlink("x", &too_long)),
+        ),
     ] {
         ensure!(errno == libc::ENAMETOOLONG, "{what}: {errno}");
     }
@@ -42,16 +48,29 @@ fn any_byte_but_nul_and_slash() -> Result<()> {
         "\u{fc}ml\u{e4}ut \u{1F980}".into(),
         b"not utf-8 \xff\xfe\x80".into(),
     ];
-    names.extend((1..=255u8).filter(|byte| *byte != b'/').map(|byte| vec![b'b', byte]));
+    names.extend(
+        (1..=255u8)
+            .filter(|byte| *byte != b'/')
+            .map(|byte| vec![b'b', byte]),
+    );
     for name in &names {
         files::write(&mount.join(OsStr::from_bytes(name)), name)?;
     }
     mount.remount()?;
     names.sort();
     let listed = files::names(mount.path())?;
-    ensure!(listed.iter().map(|name| name.as_bytes()).eq(names.iter().map(Vec::as_slice)), "{listed:?}");
+    ensure!(
+        listed
+            .iter()
+            .map(|name| name.as_bytes())
+            .eq(names.iter().map(Vec::as_slice)),
+        "{listed:?}"
+    );
     for name in &names {
-        ensure!(fs::read(mount.join(OsStr::from_bytes(name)))? == *name, "{name:?}");
+        ensure!(
+            fs::read(mount.join(OsStr::from_bytes(name)))? == *name,
+            "{name:?}"
+        );
     }
     for name in &names {
         fs::remove_file(mount.join(OsStr::from_bytes(name)))?;
@@ -83,14 +102,46 @@ fn errors_of_names() -> Result<()> {
     fs::create_dir(mount.join("d"))?;
     files::write(&mount.join("d/f"), b"x")?;
     for (what, errno, want) in [
-        ("mkdir over file", files::errno(fs::create_dir(mount.join("d/f"))), libc::EEXIST),
-        ("rmdir of a full directory", files::errno(fs::remove_dir(mount.join("d"))), libc::ENOTEMPTY),
-        ("rmdir of a file", files::errno(fs::remove_dir(mount.join("d/f"))), libc::ENOTDIR),
-        ("unlink of a directory", files::errno(fs::remove_file(mount.join("d"))), libc::EISDIR),
-        ("file as directory", files::errno(fs::metadata(mount.join("d/f/x"))), libc::ENOTDIR),
-        ("nothing there", files::errno(fs::metadata(mount.join("nothing"))), libc::ENOENT),
-        ("no parent", files::errno(fs::File::create(mount.join("no/f"))), libc::ENOENT),
-        ("write a directory", files::errno(fs::File::options().write(true).open(mount.join("d"))), libc::EISDIR),
+        (
+            "mkdir over file",
+            files::errno(fs::create_dir(mount.join("d/f"))),
+            libc::EEXIST,
+        ),
+        (
+            "rmdir of a full directory",
+            files::errno(fs::remove_dir(mount.join("d"))),
+            libc::ENOTEMPTY,
+        ),
+        (
+            "rmdir of a file",
+            files::errno(fs::remove_dir(mount.join("d/f"))),
+            libc::ENOTDIR,
+        ),
+        (
+            "unlink of a directory",
+            files::errno(fs::remove_file(mount.join("d"))),
+            libc::EISDIR,
+        ),
+        (
+            "file as directory",
+            files::errno(fs::metadata(mount.join("d/f/x"))),
+            libc::ENOTDIR,
+        ),
+        (
+            "nothing there",
+            files::errno(fs::metadata(mount.join("nothing"))),
+            libc::ENOENT,
+        ),
+        (
+            "no parent",
+            files::errno(fs::File::create(mount.join("no/f"))),
+            libc::ENOENT,
+        ),
+        (
+            "write a directory",
+            files::errno(fs::File::options().write(true).open(mount.join("d"))),
+            libc::EISDIR,
+        ),
     ] {
         ensure!(errno == want, "{what}: errno {errno}, want {want}");
     }

@@ -23,14 +23,23 @@ fn json(output: &Output) -> Result<Value> {
 
 fn expect(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
-    ensure!(output.code == code, "dfsctl {args:?}: want code {code}: {output:?}");
+    ensure!(
+        output.code == code,
+        "dfsctl {args:?}: want code {code}: {output:?}"
+    );
     Ok(output)
 }
 
 fn upload(cluster: &Cluster, name: &str, seed: u64, bytes: usize) -> Result<()> {
     let source = cluster.scratch()?.join("source");
     files::write(&source, &files::noise(seed, bytes))?;
-    cluster.dfsctl_ok(&["upload", "--file", &source.display().to_string(), "--name", name])?;
+    cluster.dfsctl_ok(&[
+        "upload",
+        "--file",
+        &source.display().to_string(),
+        "--name",
+        name,
+    ])?;
     cluster.wait_healthy()
 }
 
@@ -41,7 +50,10 @@ fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
 
 fn node<'a>(status: &'a Value, name: &str) -> Result<&'a Value> {
     let nodes = status["nodes"].as_array().context("nodes")?;
-    nodes.iter().find(|node| node["name"] == name).context("no such node")
+    nodes
+        .iter()
+        .find(|node| node["name"] == name)
+        .context("no such node")
 }
 
 #[test]
@@ -50,30 +62,59 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
     upload(&cluster, "/f", 1, 5 * CHUNK)?;
     let status = cluster.status()?;
     ensure!(status["copies"][3]["chunks"] == 5, "{status}");
-    ensure!(node(&status, "storage-2")?["if_it_fails"]["endangered_chunks"] == 0, "{status}");
+    ensure!(
+        node(&status, "storage-2")?["if_it_fails"]["endangered_chunks"] == 0,
+        "{status}"
+    );
     cluster.kill("storage-1")?;
     wait::until("dead", || {
-        cluster.status().is_ok_and(|status| node(&status, "storage-1").is_ok_and(|node| node["state"] == "dead"))
+        cluster.status().is_ok_and(|status| {
+            node(&status, "storage-1").is_ok_and(|node| node["state"] == "dead")
+        })
     })?;
     // Two copies are left, and there is no node for a third, so the next failure leaves one.
     let output = expect(&cluster, 5, &["status", "--json"])?;
     let status = json(&output)?;
-    ensure!(status["copies"][2]["chunks"] == 5 && status["copies"][3]["chunks"] == 0, "{status}");
+    ensure!(
+        status["copies"][2]["chunks"] == 5 && status["copies"][3]["chunks"] == 0,
+        "{status}"
+    );
     let cost = &node(&status, "storage-2")?["if_it_fails"];
-    ensure!(cost["endangered_chunks"] == 5 && cost["lost_chunks"] == 0, "{status}");
+    ensure!(
+        cost["endangered_chunks"] == 5 && cost["lost_chunks"] == 0,
+        "{status}"
+    );
     let text = cluster.dfsctl(&["status"])?.stdout;
-    ensure!(text.starts_with("NOT HEALTHY"), "the verdict comes first: {text}");
-    ensure!(text.contains("storage-1 is dead since ") && text.contains("0 chunks lost, 5 endangered"), "{text}");
+    ensure!(
+        text.starts_with("NOT HEALTHY"),
+        "the verdict comes first: {text}"
+    );
+    ensure!(
+        text.contains("storage-1 is dead since ") && text.contains("0 chunks lost, 5 endangered"),
+        "{text}"
+    );
     let changes = events(&cluster, "node-state")?;
-    let seen: Vec<_> =
-        changes.iter().filter(|e| e["fields"]["node"] == "storage-1").map(|e| &e["fields"]["to"]).collect();
-    ensure!(seen.ends_with(&[&Value::from("suspect"), &Value::from("dead")]), "{changes:?}");
+    let seen: Vec<_> = changes
+        .iter()
+        .filter(|e| e["fields"]["node"] == "storage-1")
+        .map(|e| &e["fields"]["to"])
+        .collect();
+    ensure!(
+        seen.ends_with(&[&Value::from("suspect"), &Value::from("dead")]),
+        "{changes:?}"
+    );
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
     let back = wait::until_some("it is alive in the log", || {
-        events(&cluster, "node-state").ok()?.pop().filter(|event| event["fields"]["to"] == "alive")
+        events(&cluster, "node-state")
+            .ok()?
+            .pop()
+            .filter(|event| event["fields"]["to"] == "alive")
     })?;
-    ensure!(back["fields"]["from"] == "dead" && back["severity"] == "info", "{back}");
+    ensure!(
+        back["fields"]["from"] == "dead" && back["severity"] == "info",
+        "{back}"
+    );
     cluster.finish([])
 }
 
@@ -89,44 +130,68 @@ fn until_held(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> boo
 
 #[test]
 fn the_space_of_a_removed_file_is_garbage_and_then_waits_for_a_node_that_is_away() -> Result<()> {
-    let builder = Cluster::builder().faults().meta_flag("--suspect", "60s").meta_flag("--dead", "120s");
+    let builder = Cluster::builder()
+        .faults()
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s");
     // A new leader deletes nothing for a third of the lease.
-    let builder = builder.meta_flag("--session-lease", "12s").meta_flag("--trash-retention", "0s");
+    let builder = builder
+        .meta_flag("--session-lease", "12s")
+        .meta_flag("--trash-retention", "0s");
     let mut cluster = builder.meta_flag("--gc-grace", "1h").start()?;
     upload(&cluster, "/f", 1, 2 * CHUNK)?;
     cluster.dfsctl_ok(&["rm", "/f"])?;
     until_held(&cluster, "it is garbage and nothing else", |held| {
         let garbage = &held["garbage"];
-        let is_all = garbage["chunks"] == 2 && garbage["copies"] == 6 && garbage["copy_bytes"] == 6 * CHUNK;
-        is_all && held["doomed"] == serde_json::json!([]) && held["unknown_copies"] == 0 && held["unlisted_bytes"] == 0
+        let is_all =
+            garbage["chunks"] == 2 && garbage["copies"] == 6 && garbage["copy_bytes"] == 6 * CHUNK;
+        is_all
+            && held["doomed"] == serde_json::json!([])
+            && held["unknown_copies"] == 0
+            && held["unlisted_bytes"] == 0
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
-    ensure!(text.lines().any(|line| line.contains("garbage") && line.contains("8.00 MiB in 2 chunks")), "{text}");
+    ensure!(
+        text.lines()
+            .any(|line| line.contains("garbage") && line.contains("8.00 MiB in 2 chunks")),
+        "{text}"
+    );
 
     cluster.kill("storage-3")?;
     cluster.stop("meta-1")?;
     cluster.node("meta-1").set_flag("--gc-grace", "1s");
     cluster.start("meta-1")?;
-    until_held(&cluster, "only the node that is away has copies to delete", |held| {
-        let on = &held["doomed"][0];
-        let is_all = on["node"] == "storage-3" && on["copies"] == 2 && on["bytes"] == 2 * CHUNK;
-        is_all && held["doomed"][1].is_null() && held["garbage"]["chunks"] == 0
-    })?;
+    until_held(
+        &cluster,
+        "only the node that is away has copies to delete",
+        |held| {
+            let on = &held["doomed"][0];
+            let is_all = on["node"] == "storage-3" && on["copies"] == 2 && on["bytes"] == 2 * CHUNK;
+            is_all && held["doomed"][1].is_null() && held["garbage"]["chunks"] == 0
+        },
+    )?;
     cluster.start("storage-3")?;
-    until_held(&cluster, "it has deleted them", |held| held["doomed"] == serde_json::json!([]))?;
+    until_held(&cluster, "it has deleted them", |held| {
+        held["doomed"] == serde_json::json!([])
+    })?;
     cluster.finish([])
 }
 
 #[test]
 fn what_a_killed_writer_has_left_shows_in_status() -> Result<()> {
-    let builder = Cluster::builder().faults().meta_flag("--suspect", "60s").meta_flag("--dead", "120s");
+    let builder = Cluster::builder()
+        .faults()
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s");
     // With a smaller quorum, copies that come late are recorded at once.
     let mut cluster = builder.meta_flag("--write-quorum", "3").start()?;
     let mut mount = cluster.mount()?;
     let mut writer = files::start_writer(&mount.join("f"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
     input.write_all(&files::noise(1, 3 * CHUNK))?;
-    wait::until("every copy is stored", || cluster.count_chunk_files().is_ok_and(|count| count >= 9))?;
+    wait::until("every copy is stored", || {
+        cluster.count_chunk_files().is_ok_and(|count| count >= 9)
+    })?;
     mount.kill()?;
     drop(input);
     writer.wait()?;
@@ -134,10 +199,15 @@ fn what_a_killed_writer_has_left_shows_in_status() -> Result<()> {
         // A slow upload may have been repeated, and the size of footers is only estimated.
         let copies = cluster.count_chunk_files().unwrap_or(0);
         let is_near = |bytes: u64| bytes.abs_diff((copies * CHUNK) as u64) < 1 << 20;
-        copies >= 9 && held["unknown_copies"] == copies && held["unlisted_bytes"].as_u64().is_some_and(is_near)
+        copies >= 9
+            && held["unknown_copies"] == copies
+            && held["unlisted_bytes"].as_u64().is_some_and(is_near)
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
-    ensure!(text.contains("MiB on storage nodes that belong to no file"), "{text}");
+    ensure!(
+        text.contains("MiB on storage nodes that belong to no file"),
+        "{text}"
+    );
     cluster.finish([])
 }
 
@@ -147,20 +217,33 @@ fn fsck_asks_the_disks_and_starts_the_repair() -> Result<()> {
     upload(&cluster, "/d/one", 1, 2 * CHUNK)?;
     upload(&cluster, "/d/two", 2, CHUNK + 1)?;
     let clean = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
-    ensure!(clean["files"] == 2 && clean["chunks"] == 4 && clean["copies"] == 12, "{clean}");
+    ensure!(
+        clean["files"] == 2 && clean["chunks"] == 4 && clean["copies"] == 12,
+        "{clean}"
+    );
     // Files without chunks are skipped.
     let mount = cluster.mount()?;
     std::os::unix::fs::symlink("one", mount.join("d/link"))?;
-    let made = std::process::Command::new("mkfifo").arg(mount.join("d/pipe")).status()?;
+    let made = std::process::Command::new("mkfifo")
+        .arg(mount.join("d/pipe"))
+        .status()?;
     ensure!(made.success(), "mkfifo: {made}");
     wait::until("special files are there", || {
-        cluster.dfsctl(&["ls", "/d"]).is_ok_and(|output| output.stdout == "link\none\npipe\ntwo\n")
+        cluster
+            .dfsctl(&["ls", "/d"])
+            .is_ok_and(|output| output.stdout == "link\none\npipe\ntwo\n")
     })?;
     let clean = json(&expect(&cluster, 0, &["fsck", "--json"])?)?;
     ensure!(clean["files"] == 2 && clean["lost"] == 0, "{clean}");
     let listed = json(&expect(&cluster, 0, &["list", "--json"])?)?;
-    ensure!(listed.as_array().is_some_and(|files| files.len() == 2), "{listed}");
-    ensure!(expect(&cluster, 0, &["ls", "/d/one"])?.stdout == "/d/one\n", "a path has its slash");
+    ensure!(
+        listed.as_array().is_some_and(|files| files.len() == 2),
+        "{listed}"
+    );
+    ensure!(
+        expect(&cluster, 0, &["ls", "/d/one"])?.stdout == "/d/one\n",
+        "a path has its slash"
+    );
     // A copy disappears without the node noticing, and a bit flips in another one.
     let copies = cluster.chunk_files("storage-3")?;
     fs::remove_file(&copies[0])?;
@@ -171,28 +254,69 @@ fn fsck_asks_the_disks_and_starts_the_repair() -> Result<()> {
     fs::remove_file(&copies[2])?;
     fs::create_dir(&copies[2])?;
     let found = json(&expect(&cluster, 5, &["fsck", "/d", "--verify", "--json"])?)?;
-    ensure!(found["missing_copies"] == 1 && found["corrupt_copies"] == 2 && found["lost"] == 0, "{found}");
-    ensure!(found["not_asked"] == Value::Array(vec![]) && found["unsure"] == 0, "{found}");
-    ensure!(found["findings"][0]["path"].as_str().is_some_and(|path| path.starts_with("/d/")), "{found}");
-    ensure!(found["findings"].to_string().contains("storage-3"), "{found}");
-    wait::until("they are replaced", || cluster.dfsctl(&["fsck", "--verify"]).is_ok_and(|output| output.code == 0))?;
-    let corrupt = wait::until_some("it is in the log", || events(&cluster, "copy-corrupt").ok()?.pop())?;
-    ensure!(corrupt["fields"]["node"] == "storage-3" && corrupt["severity"] == "warning", "{corrupt}");
-    let repaired = wait::until_some("the repair is in the log", || events(&cluster, "repair-progress").ok()?.pop())?;
+    ensure!(
+        found["missing_copies"] == 1 && found["corrupt_copies"] == 2 && found["lost"] == 0,
+        "{found}"
+    );
+    ensure!(
+        found["not_asked"] == Value::Array(vec![]) && found["unsure"] == 0,
+        "{found}"
+    );
+    ensure!(
+        found["findings"][0]["path"]
+            .as_str()
+            .is_some_and(|path| path.starts_with("/d/")),
+        "{found}"
+    );
+    ensure!(
+        found["findings"].to_string().contains("storage-3"),
+        "{found}"
+    );
+    wait::until("they are replaced", || {
+        cluster
+            .dfsctl(&["fsck", "--verify"])
+            .is_ok_and(|output| output.code == 0)
+    })?;
+    let corrupt = wait::until_some("it is in the log", || {
+        events(&cluster, "copy-corrupt").ok()?.pop()
+    })?;
+    ensure!(
+        corrupt["fields"]["node"] == "storage-3" && corrupt["severity"] == "warning",
+        "{corrupt}"
+    );
+    let repaired = wait::until_some("the repair is in the log", || {
+        events(&cluster, "repair-progress").ok()?.pop()
+    })?;
     ensure!(repaired["fields"]["live"] == 2, "{repaired}");
-    let done = wait::until_some("and its end", || events(&cluster, "repair-done").ok()?.pop())?;
-    ensure!(done["fields"]["chunks"].as_u64().is_some_and(|chunks| chunks > 0), "{done}");
+    let done = wait::until_some("and its end", || {
+        events(&cluster, "repair-done").ok()?.pop()
+    })?;
+    ensure!(
+        done["fields"]["chunks"]
+            .as_u64()
+            .is_some_and(|chunks| chunks > 0),
+        "{done}"
+    );
     cluster.finish([mount])
 }
 
 #[test]
 fn fsck_and_explain_name_a_file_without_a_good_copy() -> Result<()> {
-    let cluster = Cluster::builder().faults().expect_log("the last live copy").expect_log("corrupt").start()?;
+    let cluster = Cluster::builder()
+        .faults()
+        .expect_log("the last live copy")
+        .expect_log("corrupt")
+        .start()?;
     upload(&cluster, "/lost", 1, 1000)?;
     upload(&cluster, "/kept", 2, 1000)?;
     let lost = expect(&cluster, 0, &["stat", "/lost", "--json"])?;
-    let id = json(&lost)?["file_id"].as_str().context("an id")?.to_owned();
-    let id_bytes: Vec<u8> = (0..16).map(|i| u8::from_str_radix(&id[2 * i..2 * i + 2], 16)).collect::<Result<_, _>>()?;
+    let id = json(&lost)?["file_id"]
+        .as_str()
+        .context("an id")?
+        .to_owned();
+    let id_bytes: Vec<u8> = (0..16)
+        .map(|i| u8::from_str_radix(&id[2 * i..2 * i + 2], 16))
+        .collect::<Result<_, _>>()?;
     for name in ["storage-1", "storage-2", "storage-3"] {
         for path in cluster.chunk_files(name)? {
             // The footer contains the file id.
@@ -204,14 +328,29 @@ fn fsck_and_explain_name_a_file_without_a_good_copy() -> Result<()> {
         }
     }
     let found = json(&expect(&cluster, 7, &["fsck", "--verify", "--json"])?)?;
-    ensure!(found["lost"] == 1 && found["findings"][0]["path"] == "/lost", "{found}");
+    ensure!(
+        found["lost"] == 1 && found["findings"][0]["path"] == "/lost",
+        "{found}"
+    );
     let text = expect(&cluster, 7, &["explain", "/lost", "--verify"])?.stdout;
-    ensure!(text.starts_with("/lost: unavailable") && text.contains("NO GOOD COPY"), "{text}");
-    ensure!(!text.contains("being replaced"), "there is nothing to replace them with: {text}");
+    ensure!(
+        text.starts_with("/lost: unavailable") && text.contains("NO GOOD COPY"),
+        "{text}"
+    );
+    ensure!(
+        !text.contains("being replaced"),
+        "there is nothing to replace them with: {text}"
+    );
     let fine = expect(&cluster, 0, &["explain", "/kept", "--verify"])?.stdout;
-    ensure!(fine.starts_with("/kept: good") && fine.contains("3 good copies"), "{fine}");
+    ensure!(
+        fine.starts_with("/kept: good") && fine.contains("3 good copies"),
+        "{fine}"
+    );
     let found = expect(&cluster, 0, &["explain", "/kept"])?.stdout;
-    ensure!(found.contains("3 copies found") && !found.contains("3 good copies"), "{found}");
+    ensure!(
+        found.contains("3 copies found") && !found.contains("3 good copies"),
+        "{found}"
+    );
     cluster.finish([])
 }
 
@@ -233,15 +372,22 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
     wait::until("the old identity is dead and a new one there", || {
         let states = |nodes: &[Value]| -> Vec<String> {
             let named = nodes.iter().filter(|node| node["name"] == victim);
-            named.filter_map(|node| node["state"].as_str().map(str::to_owned)).collect()
+            named
+                .filter_map(|node| node["state"].as_str().map(str::to_owned))
+                .collect()
         };
-        cluster
-            .status()
-            .is_ok_and(|status| status["nodes"].as_array().is_some_and(|all| states(all) == ["dead", "alive"]))
+        cluster.status().is_ok_and(|status| {
+            status["nodes"]
+                .as_array()
+                .is_some_and(|all| states(all) == ["dead", "alive"])
+        })
     })?;
     cluster.wait_healthy()?;
     let found = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
-    ensure!(found["missing_copies"] == 0 && found["not_asked"] == Value::Array(vec![]), "{found}");
+    ensure!(
+        found["missing_copies"] == 0 && found["not_asked"] == Value::Array(vec![]),
+        "{found}"
+    );
     expect(&cluster, 0, &["explain", "/f"])?;
     let copies = &json(&expect(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["copies"];
     ensure!(*copies == serde_json::json!({ "3": 3 }), "{copies}");
@@ -251,17 +397,30 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
 #[test]
 fn fsck_says_whom_it_could_not_ask_and_never_hangs() -> Result<()> {
     // The copies of a dead node would be missing.
-    let mut cluster = Cluster::builder().meta_flag("--dead", "60s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--dead", "60s")
+        .faults()
+        .start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;
     cluster.node("storage-2").signal(libc::SIGSTOP)?;
     let begun = std::time::Instant::now();
     let output = cluster.dfsctl(&["--rpc-timeout", "1s", "fsck", "--json"])?;
-    ensure!(begun.elapsed() < wait::PATIENCE, "it took {:?}", begun.elapsed());
+    ensure!(
+        begun.elapsed() < wait::PATIENCE,
+        "it took {:?}",
+        begun.elapsed()
+    );
     let found = json(&output)?;
     ensure!(found["not_asked"][0]["node"] == "storage-2", "{found}");
-    ensure!(output.code == 8 && found["unsure"] == 3 && found["under_replicated"] == 0, "{output:?}");
+    ensure!(
+        output.code == 8 && found["unsure"] == 3 && found["under_replicated"] == 0,
+        "{output:?}"
+    );
     let explained = cluster.dfsctl(&["--rpc-timeout", "1s", "explain", "/f"])?;
-    ensure!(explained.stdout.contains("could not ask storage-2"), "{explained:?}");
+    ensure!(
+        explained.stdout.contains("could not ask storage-2"),
+        "{explained:?}"
+    );
     cluster.node("storage-2").signal(libc::SIGCONT)?;
     cluster.wait_healthy()?;
     cluster.finish([])
@@ -288,7 +447,9 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
         let told = wait::until("it is named", || {
             let told = cluster.dfsctl(&["explain", "/f"]);
             told.is_ok_and(|told| {
-                told.code == 5 && told.stdout.contains("/f: slow") && told.stdout.contains("storage-2 took")
+                told.code == 5
+                    && told.stdout.contains("/f: slow")
+                    && told.stdout.contains("storage-2 took")
             })
         });
         is_told.store(true, Ordering::Relaxed);
@@ -307,7 +468,13 @@ fn explain_names_the_writer() -> Result<()> {
     (&writing).write_all(b"more")?;
     let explained = json(&cluster.dfsctl(&["explain", "/f", "--json"])?)?;
     let writers = explained["writers"].as_array().context("writers")?;
-    ensure!(writers.len() == 1 && writers[0]["client"].as_str().is_some_and(|who| !who.is_empty()), "{explained}");
+    ensure!(
+        writers.len() == 1
+            && writers[0]["client"]
+                .as_str()
+                .is_some_and(|who| !who.is_empty()),
+        "{explained}"
+    );
     files::close(writing)?;
     cluster.finish([mount])
 }
@@ -317,13 +484,28 @@ fn a_file_leads_to_its_chunks_and_a_chunk_to_its_file() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     upload(&cluster, "f", 1, CHUNK + 5)?;
     upload(&cluster, "empty", 2, 0)?;
-    let explained = json(&expect(&cluster, 0, &["explain", "/f", "--chunks", "--json"])?)?;
+    let explained = json(&expect(
+        &cluster,
+        0,
+        &["explain", "/f", "--chunks", "--json"],
+    )?)?;
     let layout = explained["layout"].as_array().context("the layout")?;
-    ensure!(layout.len() == 2 && layout[1]["length"] == 5 && layout[1]["index"] == 1, "{explained}");
-    ensure!(layout[0]["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{explained}");
+    ensure!(
+        layout.len() == 2 && layout[1]["length"] == 5 && layout[1]["index"] == 1,
+        "{explained}"
+    );
+    ensure!(
+        layout[0]["nodes"]
+            .as_array()
+            .is_some_and(|nodes| nodes.len() == 3),
+        "{explained}"
+    );
     let id = layout[1]["chunk"].as_str().context("an id")?;
     let chunk = json(&expect(&cluster, 0, &["explain", id, "--json"])?)?;
-    ensure!(chunk["path"] == "/f" && chunk["live"] == 3 && chunk["chunk_id"] == id, "{chunk}");
+    ensure!(
+        chunk["path"] == "/f" && chunk["live"] == 3 && chunk["chunk_id"] == id,
+        "{chunk}"
+    );
     ensure!(expect(&cluster, 0, &["explain", id])?.stdout.contains("/f"));
     // A chunk that no file references, and a file without chunks.
     let nobodys = "7".repeat(64);
@@ -345,14 +527,27 @@ fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
     let explain = || json(&cluster.dfsctl(&["explain", "/f", "--json"])?);
     wait::until("the leader has heard who reads", || {
         let readers = |of: &Value| of.as_array().map_or(0, Vec::len);
-        explain().is_ok_and(|told| readers(&told["readers"]) == 1 && readers(&told["earlier"][0]["readers"]) == 1)
+        explain().is_ok_and(|told| {
+            readers(&told["readers"]) == 1 && readers(&told["earlier"][0]["readers"]) == 1
+        })
     })?;
     let told = explain()?;
     let earlier = told["earlier"].as_array().context("earlier versions")?;
-    ensure!(earlier.len() == 1 && earlier[0]["size"] == 5 && earlier[0]["reason"] == "replaced", "{told}");
-    ensure!(told["readers"][0]["client"].as_str().is_some_and(|who| !who.is_empty()), "{told}");
+    ensure!(
+        earlier.len() == 1 && earlier[0]["size"] == 5 && earlier[0]["reason"] == "replaced",
+        "{told}"
+    );
+    ensure!(
+        told["readers"][0]["client"]
+            .as_str()
+            .is_some_and(|who| !who.is_empty()),
+        "{told}"
+    );
     let text = cluster.dfsctl(&["explain", "/f"])?.stdout;
-    ensure!(text.contains("reader") && text.contains("open in 1 client"), "{text}");
+    ensure!(
+        text.contains("reader") && text.contains("open in 1 client"),
+        "{text}"
+    );
     drop((reading, current));
     cluster.finish([mount])
 }
@@ -362,28 +557,52 @@ fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let log = cluster.dir().join("followed");
     let mut follow = process::command(&bins::path("dfsctl")?)
-        .args(["--meta", &cluster.meta_addresses(), "events", "--follow", "--json", "-n", "1"])
+        .args([
+            "--meta",
+            &cluster.meta_addresses(),
+            "events",
+            "--follow",
+            "--json",
+            "-n",
+            "1",
+        ])
         .stdout(fs::File::create(&log)?)
         .stderr(Stdio::null())
         .spawn()?;
-    wait::until("the newest event", || fs::read_to_string(&log).is_ok_and(|text| !text.is_empty()))?;
+    wait::until("the newest event", || {
+        fs::read_to_string(&log).is_ok_and(|text| !text.is_empty())
+    })?;
     let before = events(&cluster, "node-registered")?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     cluster.start(&leader)?;
-    ensure!(events(&cluster, "node-registered")?.starts_with(&before), "events were lost with their leader");
+    ensure!(
+        events(&cluster, "node-registered")?.starts_with(&before),
+        "events were lost with their leader"
+    );
     let followed = || fs::read_to_string(&log).unwrap_or_default();
     wait::until("the new leader is told", || {
-        followed().lines().any(|line| line.contains("\"leader-changed\"") && !line.contains(&format!("{leader} (")))
+        followed().lines().any(|line| {
+            line.contains("\"leader-changed\"") && !line.contains(&format!("{leader} ("))
+        })
     })?;
     follow.kill()?;
     follow.wait()?;
     let numbers: Vec<u64> = followed()
         .lines()
-        .map(|line| serde_json::from_str::<Value>(line)?["number"].as_u64().context("a number"))
+        .map(|line| {
+            serde_json::from_str::<Value>(line)?["number"]
+                .as_u64()
+                .context("a number")
+        })
         .collect::<Result<_>>()?;
-    ensure!(numbers.windows(2).all(|pair| pair[0] < pair[1]), "{numbers:?}");
+    ensure!(
+        numbers.windows(2).all(|pair| pair[0] < pair[1]),
+        "{numbers:?}"
+    );
     expect(&cluster, 2, &["events", "--kind", "no-such-kind"])?;
     cluster.finish([])
 }

@@ -110,14 +110,25 @@ fn content(file: &OwnedFd) -> Result<Vec<u8>> {
 /// later would publish what is being written: it closes the descriptors that it has inherited.
 fn when_told(script: &str, paths: &[&Path]) -> Result<Child> {
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("read -r _; {script}"), "sh"]).args(paths);
-    Ok(shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
+    shell
+        .args(["-c", &format!("read -r _; {script}"), "sh"])
+        .args(paths);
+    Ok(shell
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?)
 }
 
 /// Runs a shell script, which receives `path` as `$1`, as a user who owns nothing.
 fn as_stranger(script: &str, path: &Path) -> Result<Output> {
     let mut shell = Command::new("sh");
-    shell.args(["-c", script, "sh"]).arg(path).uid(STRANGER).gid(STRANGER).current_dir("/");
+    shell
+        .args(["-c", script, "sh"])
+        .arg(path)
+        .uid(STRANGER)
+        .gid(STRANGER)
+        .current_dir("/");
     shell.output().context("sh")
 }
 
@@ -126,7 +137,10 @@ fn stranger_refused(message: &str, script: &str, path: &Path) -> Result<()> {
     let output = as_stranger(script, path)?;
     let said = String::from_utf8_lossy(&output.stderr);
     if output.status.success() || !said.contains(message) {
-        bail!("{script}: {}, {said:?} instead of {message:?}", output.status);
+        bail!(
+            "{script}: {}, {said:?} instead of {message:?}",
+            output.status
+        );
     }
     Ok(())
 }

@@ -6,11 +6,25 @@ use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
 
 fn renameat2(from: &Path, to: &Path, flags: libc::c_uint) -> io::Result<()> {
-    let path = |path: &Path| CString::new(path.as_os_str().as_bytes()).expect("no NUL in a test's path");
-    let (from, to) = (path(from), path(to));
+    let path =
+        |path: &Path| CString::new(path.as_os_str().as_bytes()).expect("no NUL in a test's path");
+    let from = path(from);
+    let to = path(to);
     // SAFETY: both strings are NUL-terminated.
-    let done = unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let done = unsafe {
+        libc::renameat2(
+            libc::AT_FDCWD,
+            from.as_ptr(),
+            libc::AT_FDCWD,
+            to.as_ptr(),
+            flags,
+        )
+    };
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 #[test]
@@ -29,7 +43,9 @@ fn a_rename_replaces_files_and_empty_directories() -> Result<()> {
     ensure!(files::errno(fs::rename(mount.join("b"), mount.join("empty"))) == libc::EISDIR);
     ensure!(files::errno(fs::rename(mount.join("empty"), mount.join("b"))) == libc::ENOTDIR);
     ensure!(files::errno(fs::rename(mount.join("gone"), mount.join("b"))) == libc::ENOENT);
-    ensure!(files::errno(fs::rename(mount.join("empty"), mount.join("empty/inside"))) == libc::EINVAL);
+    ensure!(
+        files::errno(fs::rename(mount.join("empty"), mount.join("empty/inside"))) == libc::EINVAL
+    );
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["b", "empty"]);
     ensure!(fs::read(mount.join("b"))? == b"a");
@@ -43,7 +59,9 @@ fn no_replace_and_exchange() -> Result<()> {
     let mut mount = cluster.mount()?;
     files::write(&mount.join("a"), b"a")?;
     files::write(&mount.join("b"), b"b")?;
-    let (a, b, c) = (mount.join("a"), mount.join("b"), mount.join("c"));
+    let a = mount.join("a");
+    let b = mount.join("b");
+    let c = mount.join("c");
     ensure!(files::errno(renameat2(&a, &b, libc::RENAME_NOREPLACE)) == libc::EEXIST);
     renameat2(&a, &c, libc::RENAME_NOREPLACE)?;
     renameat2(&b, &c, libc::RENAME_EXCHANGE)?;
@@ -69,9 +87,13 @@ fn directories_move_with_all_they_hold() -> Result<()> {
     mount.remount()?;
     ensure!(fs::read(mount.join("two/moved/er/f"))? == b"f");
     ensure!(files::names(&mount.join("one"))?.is_empty());
-    let (one, two) = (fs::metadata(mount.join("one"))?, fs::metadata(mount.join("two"))?);
+    let one = fs::metadata(mount.join("one"))?;
+    let two = fs::metadata(mount.join("two"))?;
     use std::os::unix::fs::MetadataExt;
-    ensure!((one.nlink(), two.nlink()) == (2, 3), "link counts follow the move");
+    ensure!(
+        (one.nlink(), two.nlink()) == (2, 3),
+        "link counts follow the move"
+    );
     cluster.finish([mount])
 }
 
@@ -106,7 +128,10 @@ fn a_replaced_file_does_not_return_when_the_new_one_goes() -> Result<()> {
             true => fs::rename(dir.join("final"), mount.join("other"))?,
             false => fs::remove_file(dir.join("final"))?,
         }
-        ensure!(files::errno(fs::metadata(dir.join("final"))) == libc::ENOENT, "moved: {is_moved}");
+        ensure!(
+            files::errno(fs::metadata(dir.join("final"))) == libc::ENOENT,
+            "moved: {is_moved}"
+        );
         fs::remove_dir(&dir)?;
         files::close(file)?;
     }

@@ -49,22 +49,35 @@ impl Stored {
 fn state_of(cluster: &Cluster, node: &str) -> Option<String> {
     let status = cluster.status().ok()?;
     let nodes = status["nodes"].as_array()?.clone();
-    let mut states = nodes.iter().filter(|n| n["name"] == node).filter_map(|n| n["state"].as_str());
+    let mut states = nodes
+        .iter()
+        .filter(|n| n["name"] == node)
+        .filter_map(|n| n["state"].as_str());
     states.next_back().map(str::to_owned)
 }
 
 fn until_state(cluster: &Cluster, node: &str, state: &str) -> Result<()> {
-    wait::until(&format!("{node} is {state}"), || state_of(cluster, node).as_deref() == Some(state))
+    wait::until(&format!("{node} is {state}"), || {
+        state_of(cluster, node).as_deref() == Some(state)
+    })
 }
 
 fn repair(cluster: &Cluster) -> Result<Value> {
-    Ok(serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?)
+    Ok(serde_json::from_str(
+        &cluster.dfsctl_ok(&["repair", "status", "--json"])?,
+    )?)
 }
 
 #[test]
 fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()> {
-    let builder = Cluster::builder().storages(4).meta_flag("--trim-grace", "1s").meta_flag("--gc-grace", "1s");
-    let mut cluster = builder.meta_flag("--trash-retention", "0s").faults().start()?;
+    let builder = Cluster::builder()
+        .storages(4)
+        .meta_flag("--trim-grace", "1s")
+        .meta_flag("--gc-grace", "1s");
+    let mut cluster = builder
+        .meta_flag("--trash-retention", "0s")
+        .faults()
+        .start()?;
     let mut mount = cluster.mount()?;
     let stored = store(&mount, 6, 60)?;
     files::write(&mount.join("gone"), &files::noise(7, CHUNK))?;
@@ -88,7 +101,9 @@ fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()>
             cluster.start("storage-1")?;
             cluster.wait_alive(4)?;
             wait::until("three copies of each", || {
-                cluster.count_chunk_files().is_ok_and(|count| count == stored.chunks * 3)
+                cluster
+                    .count_chunk_files()
+                    .is_ok_and(|count| count == stored.chunks * 3)
             })
         })();
         stop.store(true, Ordering::Relaxed);
@@ -107,7 +122,10 @@ fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()>
 fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     // Timeouts so long that this test cannot depend on the detection of silent nodes.
     let builder = Cluster::builder().storages(4).faults();
-    let mut cluster = builder.meta_flag("--suspect", "60s").meta_flag("--dead", "120s").start()?;
+    let mut cluster = builder
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s")
+        .start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 4, 20)?;
     cluster.wait_healthy()?;
@@ -119,11 +137,19 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     let begun = Instant::now();
     cluster.start("storage-1")?;
     wait::until("noticed", || {
-        cluster.status().is_ok_and(|status| status["chunks"]["under_replicated"].as_u64() > Some(0))
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["under_replicated"].as_u64() > Some(0))
             || (begun.elapsed() > Duration::from_secs(1)
-                && cluster.count_chunk_files().is_ok_and(|n| n == stored.chunks * 3))
+                && cluster
+                    .count_chunk_files()
+                    .is_ok_and(|n| n == stored.chunks * 3))
     })?;
-    wait::until("repaired", || cluster.count_chunk_files().is_ok_and(|n| n == stored.chunks * 3))?;
+    wait::until("repaired", || {
+        cluster
+            .count_chunk_files()
+            .is_ok_and(|n| n == stored.chunks * 3)
+    })?;
     cluster.wait_healthy()?;
 
     // The node lost everything: a new disk with the same name and address.
@@ -133,8 +159,12 @@ fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
     wait::until("the old identity is dead", || {
         cluster.status().is_ok_and(|status| {
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-            nodes.iter().any(|n| n["name"] == "storage-2" && n["state"] == "dead")
-                && nodes.iter().any(|n| n["name"] == "storage-2" && n["state"] == "alive")
+            nodes
+                .iter()
+                .any(|n| n["name"] == "storage-2" && n["state"] == "dead")
+                && nodes
+                    .iter()
+                    .any(|n| n["name"] == "storage-2" && n["state"] == "alive")
         })
     })?;
     cluster.wait_healthy()?;
@@ -151,47 +181,74 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M", "--streams", "2"])?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
     cluster.start(&leader)?;
     let limits: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "limits", "--json"])?)?;
-    ensure!(limits["bytes_per_s"] == 2 << 20 && limits["streams_per_node"] == 2, "{limits}");
+    ensure!(
+        limits["bytes_per_s"] == 2 << 20 && limits["streams_per_node"] == 2,
+        "{limits}"
+    );
 
     let mut fresh = cluster.mount()?;
     cluster.kill("storage-3")?;
     until_state(&cluster, "storage-3", "dead")?;
     let lacking = |status: &Value| status["lacking"]["bytes"].as_u64().unwrap_or(0);
-    let (begun, before) = (Instant::now(), lacking(&repair(&cluster)?));
-    ensure!(before > 16 << 20, "{before} bytes to repair are too few for this test");
+    let begun = Instant::now();
+    let before = lacking(&repair(&cluster)?);
+    ensure!(
+        before > 16 << 20,
+        "{before} bytes to repair are too few for this test"
+    );
     wait::until("it has a rate", || {
-        repair(&cluster)
-            .is_ok_and(|status| status["eta_ms"].is_u64() && status["rate"]["bytes_per_s"].as_f64() > Some(1.0))
-    })?;
-    wait::until("`status` has the rate, and a time left that fits the limit", || {
-        cluster.status().is_ok_and(|status| {
-            let figure = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
-            let at_limit_ms = figure("lacking_bytes") * 1000 / (2 << 20);
-            figure("bytes_per_s") > 0 && at_limit_ms > 0 && figure("eta_ms") > at_limit_ms / 2
+        repair(&cluster).is_ok_and(|status| {
+            status["eta_ms"].is_u64() && status["rate"]["bytes_per_s"].as_f64() > Some(1.0)
         })
     })?;
+    wait::until(
+        "`status` has the rate, and a time left that fits the limit",
+        || {
+            cluster.status().is_ok_and(|status| {
+                let figure = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
+                let at_limit_ms = figure("lacking_bytes") * 1000 / (2 << 20);
+                figure("bytes_per_s") > 0 && at_limit_ms > 0 && figure("eta_ms") > at_limit_ms / 2
+            })
+        },
+    )?;
     wait::until("`status` tells them in words", || {
-        cluster.dfsctl(&["status"]).is_ok_and(|told| told.stdout.contains("iB/s, done in "))
+        cluster
+            .dfsctl(&["status"])
+            .is_ok_and(|told| told.stdout.contains("iB/s, done in "))
     })?;
     // However long the requests take, the amount copied in the elapsed time must not exceed the limit.
-    wait::until("some seconds pass", || begun.elapsed() > Duration::from_secs(4))?;
+    wait::until("some seconds pass", || {
+        begun.elapsed() > Duration::from_secs(4)
+    })?;
     let after = lacking(&repair(&cluster)?);
     let allowed = begun.elapsed().as_secs_f64() * f64::from(2 << 20) + f64::from(3 * (4 << 20));
-    ensure!((before - after) as f64 <= allowed, "{} bytes in {:?}", before - after, begun.elapsed());
+    ensure!(
+        (before - after) as f64 <= allowed,
+        "{} bytes in {:?}",
+        before - after,
+        begun.elapsed()
+    );
     ensure!(after > 0, "it is over already");
     let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
     ensure!(
-        queue["chunks"].as_array().is_some_and(|chunks| chunks.iter().any(|c| c["wait"] == "throttled")),
+        queue["chunks"]
+            .as_array()
+            .is_some_and(|chunks| chunks.iter().any(|c| c["wait"] == "throttled")),
         "{queue}"
     );
 
     // A large chunk now takes minutes, so the repair outlasts the reads on any machine. This mount has nothing cached.
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "16K"])?;
     stored.read_all(&fresh)?;
-    ensure!(lacking(&repair(&cluster)?) > 0, "the repair was over before the reads");
+    ensure!(
+        lacking(&repair(&cluster)?) > 0,
+        "the repair was over before the reads"
+    );
 
     // Reads also go on while the rest is copied at full speed.
     fresh.remount()?;
@@ -214,19 +271,33 @@ fn what_cannot_be_repaired_says_why_and_goes_on_when_it_can() -> Result<()> {
     until_state(&cluster, "storage-2", "dead")?;
     let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
     let chunks = queue["chunks"].as_array().cloned().unwrap_or_default();
-    ensure!(chunks.len() == stored.chunks && chunks.iter().all(|c| c["wait"] == "no_target"), "{queue}");
+    ensure!(
+        chunks.len() == stored.chunks && chunks.iter().all(|c| c["wait"] == "no_target"),
+        "{queue}"
+    );
     let words = cluster.dfsctl_ok(&["repair", "now", "/large-0"])?;
     ensure!(words.contains("NO TARGET"), "{words}");
-    let told: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "now", "/large-0", "--json"])?)?;
+    let told: Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["repair", "now", "/large-0", "--json"])?)?;
     let of_it = told["chunks"].as_array().context("its chunks")?;
-    ensure!(of_it.len() == 3 && of_it.iter().all(|chunk| chunk["wait"] == "no_target"), "{told}");
-    ensure!(told["active_copies"] == 0 && told["lacking_copies"].as_u64() >= Some(3), "{told}");
+    ensure!(
+        of_it.len() == 3 && of_it.iter().all(|chunk| chunk["wait"] == "no_target"),
+        "{told}"
+    );
+    ensure!(
+        told["active_copies"] == 0 && told["lacking_copies"].as_u64() >= Some(3),
+        "{told}"
+    );
     let missing = cluster.dfsctl(&["repair", "now", "/nothing"])?;
     ensure!(missing.code == 3, "{missing:?}");
     cluster.start("storage-2")?;
     cluster.wait_alive(3)?;
     cluster.wait_healthy()?;
-    ensure!(cluster.dfsctl_ok(&["repair", "queue"])?.contains("no chunk lacks a copy"));
+    ensure!(
+        cluster
+            .dfsctl_ok(&["repair", "queue"])?
+            .contains("no chunk lacks a copy")
+    );
     cluster.finish([mount])
 }
 
@@ -247,19 +318,30 @@ fn chunks_with_one_copy_are_repaired_before_all_others() -> Result<()> {
         repair(&cluster).is_ok_and(|status| status["endangered"] == 0 && status["missing"] == 0)
     })?;
     let status = repair(&cluster)?;
-    ensure!(status["under_replicated"].as_u64() > Some(0), "the others were not to be done yet: {status}");
+    ensure!(
+        status["under_replicated"].as_u64() > Some(0),
+        "the others were not to be done yet: {status}"
+    );
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
     cluster.wait_healthy()?;
     stored.read_all(&mount)?;
     // The event log also shows the order: for each number of live copies, the last time that such a chunk got another
     // one.
     let last = |events: &[Value], live: u64| {
-        let of_these = events.iter().filter(|event| event["fields"]["live"] == live);
-        of_these.filter_map(|event| event["fields"]["to_ns"].as_i64()).max()
+        let of_these = events
+            .iter()
+            .filter(|event| event["fields"]["live"] == live);
+        of_these
+            .filter_map(|event| event["fields"]["to_ns"].as_i64())
+            .max()
     };
     wait::until("the events tell the order", || {
-        let output = cluster.dfsctl_ok(&["events", "--json", "--kind", "repair-progress", "-n", "0"]);
-        let events: Vec<Value> = output.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        let output =
+            cluster.dfsctl_ok(&["events", "--json", "--kind", "repair-progress", "-n", "0"]);
+        let events: Vec<Value> = output
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default();
         last(&events, 1).is_some() && last(&events, 1) < last(&events, 2)
     })?;
     // The dead nodes cannot be asked, but they are not needed either.

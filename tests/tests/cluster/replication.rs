@@ -14,8 +14,14 @@ const CHUNKS: usize = 6;
 
 #[test]
 fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
-    let builder = Cluster::builder().meta_flag("--replication", "1").meta_flag("--trim-grace", "1s");
-    let mut cluster = builder.meta_flag("--suspect", "5s").meta_flag("--dead", "8s").faults().describe()?;
+    let builder = Cluster::builder()
+        .meta_flag("--replication", "1")
+        .meta_flag("--trim-grace", "1s");
+    let mut cluster = builder
+        .meta_flag("--suspect", "5s")
+        .meta_flag("--dead", "8s")
+        .faults()
+        .describe()?;
     cluster.start("meta-1")?;
     cluster.start("storage-1")?;
     cluster.wait_alive(1)?;
@@ -28,14 +34,22 @@ fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
     let (before, after) = open.split_at(CHUNK);
     input.write_all(before)?;
     wait::until("a chunk of the open file is stored", || {
-        cluster.chunk_files("storage-1").is_ok_and(|chunks| chunks.len() >= 4)
+        cluster
+            .chunk_files("storage-1")
+            .is_ok_and(|chunks| chunks.len() >= 4)
     })?;
 
     let refused = cluster.dfsctl(&["replication", "set", "3"])?;
-    ensure!(refused.code != 0 && refused.stderr.contains("every write would fail"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("every write would fail"),
+        "{refused:?}"
+    );
     cluster.start_all()?;
     let told = cluster.dfsctl_ok(&["replication", "set", "3"])?;
-    ensure!(told.starts_with("3 copies of each chunk; a write is acknowledged when 2 are durable\n"), "{told}");
+    ensure!(
+        told.starts_with("3 copies of each chunk; a write is acknowledged when 2 are durable\n"),
+        "{told}"
+    );
     // The change is one log entry: it is there after a crash right behind it, and the copies are made all the same.
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
@@ -45,14 +59,19 @@ fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
     cluster.wait_healthy()?;
     let copies_of_each = |cluster: &Cluster, copies: usize| {
         wait::until(&format!("copies of each chunk: {copies}"), || {
-            cluster.count_chunk_files().is_ok_and(|count| count == copies * CHUNKS)
+            cluster
+                .count_chunk_files()
+                .is_ok_and(|count| count == copies * CHUNKS)
         })
     };
     copies_of_each(&cluster, 3)?;
 
     cluster.kill("storage-1")?;
     mount.remount()?;
-    ensure!(fs::read(mount.join("old"))? == old && fs::read(mount.join("open"))? == open, "content differs");
+    ensure!(
+        fs::read(mount.join("old"))? == old && fs::read(mount.join("open"))? == open,
+        "content differs"
+    );
     cluster.start("storage-1")?;
     cluster.wait_alive(3)?;
 
@@ -60,6 +79,9 @@ fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
     copies_of_each(&cluster, 1)?;
     files::write(&mount.join("new"), &old)?;
     mount.remount()?;
-    ensure!(fs::read(mount.join("new"))? == old && fs::read(mount.join("open"))? == open, "content differs");
+    ensure!(
+        fs::read(mount.join("new"))? == old && fs::read(mount.join("open"))? == open,
+        "content differs"
+    );
     cluster.finish([mount])
 }

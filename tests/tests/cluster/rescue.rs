@@ -20,7 +20,9 @@ fn builder() -> Builder {
         ("--chunk-size", "64K"),
     ]
     .into_iter()
-    .fold(Cluster::builder().faults(), |builder, (flag, value)| builder.meta_flag(flag, value))
+    .fold(Cluster::builder().faults(), |builder, (flag, value)| {
+        builder.meta_flag(flag, value)
+    })
 }
 
 /// Writes files of one to four chunks. Returns their names and SHA-256 checksums.
@@ -36,13 +38,20 @@ fn store(mount: &Mount, first: u64, count: u64) -> Result<BTreeMap<String, Strin
 
 /// Number of chunks of these files, as written by [`store`].
 fn chunks(first: u64, count: u64) -> usize {
-    (first..first + count).map(|number| usize::try_from(1 + number % 4).expect("small")).sum()
+    (first..first + count)
+        .map(|number| usize::try_from(1 + number % 4).expect("small"))
+        .sum()
 }
 
 fn check(mount: &Mount, stored: &BTreeMap<String, String>) -> Result<()> {
-    let found: Vec<String> =
-        files::names(mount.path())?.into_iter().map(|name| name.to_string_lossy().into_owned()).collect();
-    ensure!(found == stored.keys().cloned().collect::<Vec<_>>(), "names: {found:?}");
+    let found: Vec<String> = files::names(mount.path())?
+        .into_iter()
+        .map(|name| name.to_string_lossy().into_owned())
+        .collect();
+    ensure!(
+        found == stored.keys().cloned().collect::<Vec<_>>(),
+        "names: {found:?}"
+    );
     for (name, sha256) in stored {
         let got = fs::read(mount.join(name)).with_context(|| name.clone())?;
         ensure!(files::sha256_of(&got) == *sha256, "{name} differs");
@@ -53,8 +62,16 @@ fn check(mount: &Mount, stored: &BTreeMap<String, String>) -> Result<()> {
 /// Runs `dfs-meta` until it dies at `point`.
 fn dies(args: &[&str], point: &str) -> Result<()> {
     let mut program = process::command(&bins::path("dfs-meta")?);
-    let output = program.args(args).env(crash::VARIABLE, point).stdin(Stdio::null()).output()?;
-    crash::died_there(output.status, point, &String::from_utf8_lossy(&output.stderr))
+    let output = program
+        .args(args)
+        .env(crash::VARIABLE, point)
+        .stdin(Stdio::null())
+        .output()?;
+    crash::died_there(
+        output.status,
+        point,
+        &String::from_utf8_lossy(&output.stderr),
+    )
 }
 
 fn dfs_meta(args: &[&str]) -> Result<Output> {
@@ -85,21 +102,39 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
     let data = cluster.data_dir("meta-1");
     fs::remove_dir_all(&data)?;
 
-    let (data, address) = (data.display().to_string(), cluster.meta_address(1));
-    let args = ["restore", "--from", &backup, "--data-dir", &data, "--advertise", &address];
+    let data = data.display().to_string();
+    let address = cluster.meta_address(1);
+    let args = [
+        "restore",
+        "--from",
+        &backup,
+        "--data-dir",
+        &data,
+        "--advertise",
+        &address,
+    ];
     for step in STEPS {
         dies(&args, step)?;
         does_not_start(&mut cluster, "meta-1", "restore")?;
     }
     let done = dfs_meta(&args)?;
-    ensure!(done.code == 0 && done.stdout.contains("lost: every change of the tree since then"), "{done:?}");
+    ensure!(
+        done.code == 0
+            && done
+                .stdout
+                .contains("lost: every change of the tree since then"),
+        "{done:?}"
+    );
 
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
     mount.start_again()?;
     check(&mount, &before)?;
     cluster.wait_healthy()?;
-    ensure!(cluster.count_chunk_files()? == 3 * (chunks(0, 12) + chunks(100, 6)), "what was written since is kept");
+    ensure!(
+        cluster.count_chunk_files()? == 3 * (chunks(0, 12) + chunks(100, 6)),
+        "what was written since is kept"
+    );
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
     // The data written after the backup is not wanted back, so it is deleted.
     let copies = format!("{} copies", 3 * chunks(100, 6));
@@ -110,7 +145,9 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
     let told = cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
     ensure!(told.contains(&copies), "{told}");
     wait::until("what no file lists is gone", || {
-        cluster.count_chunk_files().is_ok_and(|count| count == 3 * chunks(0, 12))
+        cluster
+            .count_chunk_files()
+            .is_ok_and(|count| count == 3 * chunks(0, 12))
     })?;
     check(&mount, &before)?;
     cluster.finish([mount])
@@ -123,7 +160,10 @@ fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()
     let stored = store(&mount, 0, 12)?;
     cluster.wait_healthy()?;
     wait::until("all have the whole log", || {
-        let members = cluster.status().map(|status| status["meta"]["members"].clone()).unwrap_or_default();
+        let members = cluster
+            .status()
+            .map(|status| status["meta"]["members"].clone())
+            .unwrap_or_default();
         let members = members.as_array().cloned().unwrap_or_default();
         members.len() == 3 && members.iter().all(|member| member["lag"] == 0)
     })?;
@@ -144,7 +184,10 @@ fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()
         does_not_start(&mut cluster, "meta-2", "rescue")?;
     }
     let done = dfs_meta(&args)?;
-    ensure!(done.code == 0 && done.stdout.contains("meta-2 is the only metadata node now"), "{done:?}");
+    ensure!(
+        done.code == 0 && done.stdout.contains("meta-2 is the only metadata node now"),
+        "{done:?}"
+    );
 
     cluster.start("meta-2")?;
     cluster.forget_meta(1);
@@ -185,12 +228,28 @@ fn what_is_told(data: &Path) -> Result<String> {
         "what may be lost: every change that the other nodes agreed on after entry",
         "If one of the others can be brought back with its data, do that instead",
     ] {
-        ensure!(told.stdout.contains(words), "{words:?} is not in {}", told.stdout);
+        ensure!(
+            told.stdout.contains(words),
+            "{words:?} is not in {}",
+            told.stdout
+        );
     }
-    let index = told.stderr.trim().rsplit("--confirm ").next().and_then(|rest| rest.split(' ').next());
+    let index = told
+        .stderr
+        .trim()
+        .rsplit("--confirm ")
+        .next()
+        .and_then(|rest| rest.split(' ').next());
     let index = index.context("the index")?.to_owned();
-    ensure!(told.stdout.contains(&format!("after entry {index}")), "{index}: {}", told.stdout);
+    ensure!(
+        told.stdout.contains(&format!("after entry {index}")),
+        "{index}: {}",
+        told.stdout
+    );
     let wrong = dfs_meta(&["rescue", "--data-dir", &data, "--confirm", "1"])?;
-    ensure!(wrong.code != 0 && wrong.stderr.contains("nothing was changed"), "{wrong:?}");
+    ensure!(
+        wrong.code != 0 && wrong.stderr.contains("nothing was changed"),
+        "{wrong:?}"
+    );
     Ok(index)
 }

@@ -33,7 +33,11 @@ impl Case {
         let dir = cluster.scratch()?;
         let source = dir.join("big");
         let sha256 = files::write_noise(&source, 5, CHUNKS * CHUNK as u64)?;
-        Ok(Self { source, manifests: dir.join("manifests"), sha256 })
+        Ok(Self {
+            source,
+            manifests: dir.join("manifests"),
+            sha256,
+        })
     }
 
     fn args(&self, cluster: &Cluster, resume: bool) -> Vec<String> {
@@ -47,18 +51,29 @@ impl Case {
             format!("--file={}", self.source.display()),
             "--name=/big".to_owned(),
         ];
-        words.into_iter().chain(resume.then(|| "--resume".to_owned())).collect()
+        words
+            .into_iter()
+            .chain(resume.then(|| "--resume".to_owned()))
+            .collect()
     }
 
     /// Number of lines of the manifest after its header.
     fn noted(&self) -> usize {
-        let text = self.manifest().and_then(|path| Ok(fs::read_to_string(path)?)).unwrap_or_default();
+        let text = self
+            .manifest()
+            .and_then(|path| Ok(fs::read_to_string(path)?))
+            .unwrap_or_default();
         text.lines().count().saturating_sub(1)
     }
 
     fn manifest(&self) -> Result<PathBuf> {
         let entry = fs::read_dir(&self.manifests)?.find(|entry| {
-            entry.as_ref().is_ok_and(|entry| entry.path().extension().is_some_and(|extension| extension == "json"))
+            entry.as_ref().is_ok_and(|entry| {
+                entry
+                    .path()
+                    .extension()
+                    .is_some_and(|extension| extension == "json")
+            })
         });
         Ok(entry.context("no manifest")??.path())
     }
@@ -68,8 +83,15 @@ impl Case {
     fn cut_off(&self, cluster: &Cluster) -> Result<u64> {
         let point = "upload-stored:21";
         let mut upload = process::command(&bins::path("dfsctl")?);
-        let output = upload.args(self.args(cluster, false)).env(crash::VARIABLE, point).output()?;
-        crash::died_there(output.status, point, &String::from_utf8_lossy(&output.stderr))?;
+        let output = upload
+            .args(self.args(cluster, false))
+            .env(crash::VARIABLE, point)
+            .output()?;
+        crash::died_there(
+            output.status,
+            point,
+            &String::from_utf8_lossy(&output.stderr),
+        )?;
         let noted = self.noted() as u64;
         ensure!(noted == 20, "{noted} chunks were recorded");
         Ok(noted)
@@ -89,7 +111,13 @@ impl Case {
 
     fn check(&self, cluster: &Cluster, sha256: &str) -> Result<()> {
         let out = cluster.scratch()?.join("out");
-        cluster.dfsctl_ok(&["download", "--name", "/big", "--out", &out.display().to_string()])?;
+        cluster.dfsctl_ok(&[
+            "download",
+            "--name",
+            "/big",
+            "--out",
+            &out.display().to_string(),
+        ])?;
         ensure!(files::sha256(&out)? == sha256, "another content");
         ensure!(self.manifest().is_err(), "the manifest is left");
         Ok(())
@@ -102,19 +130,29 @@ fn stored(cluster: &Cluster) -> Result<u64> {
         let mut bytes = 0;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            bytes += if entry.file_type()?.is_dir() { walk(&entry.path())? } else { entry.metadata()?.size() };
+            bytes += if entry.file_type()?.is_dir() {
+                walk(&entry.path())?
+            } else {
+                entry.metadata()?.size()
+            };
         }
         Ok(bytes)
     }
     let nodes = ["storage-1", "storage-2", "storage-3"];
-    nodes.iter().map(|name| walk(&cluster.data_dir(name).join("chunks"))).sum()
+    nodes
+        .iter()
+        .map(|name| walk(&cluster.data_dir(name).join("chunks")))
+        .sum()
 }
 
 /// Checks that the nodes stored no more than the file and the chunks in flight when the client was killed.
 fn nothing_twice(cluster: &Cluster) -> Result<()> {
     let copies = stored(cluster)? / CHUNK as u64;
     let most = 3 * (CHUNKS + IN_FLIGHT) + 2;
-    ensure!(copies <= most, "{copies} copies of chunks on the disks, {most} at most were to be written");
+    ensure!(
+        copies <= most,
+        "{copies} copies of chunks on the disks, {most} at most were to be written"
+    );
     Ok(())
 }
 
@@ -134,11 +172,15 @@ fn a_killed_client_sends_only_what_is_missing() -> Result<()> {
 
 #[test]
 fn an_upload_goes_on_after_its_session_has_ended() -> Result<()> {
-    let cluster = Cluster::builder().meta_flag("--session-lease", "10s").start()?;
+    let cluster = Cluster::builder()
+        .meta_flag("--session-lease", "10s")
+        .start()?;
     let case = Case::new(&cluster)?;
     let noted = case.cut_off(&cluster)?;
     wait::until("the session ends", || {
-        cluster.status().is_ok_and(|status| status["pending_files"] == 0 && status["sessions"] == 0)
+        cluster
+            .status()
+            .is_ok_and(|status| status["pending_files"] == 0 && status["sessions"] == 0)
     })?;
     let done = case.resume_ok(&cluster)?;
     ensure!(done["reused_chunks"] == noted, "{noted} were noted: {done}");
@@ -154,8 +196,13 @@ fn an_upload_goes_on_at_another_leader_and_after_a_restart_of_all() -> Result<()
     let noted = case.cut_off(&cluster)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    wait::until("another leader", || cluster.leader().is_ok_and(|new| new != leader))?;
-    for name in ["meta-1", "meta-2", "meta-3"].into_iter().filter(|name| *name != leader) {
+    wait::until("another leader", || {
+        cluster.leader().is_ok_and(|new| new != leader)
+    })?;
+    for name in ["meta-1", "meta-2", "meta-3"]
+        .into_iter()
+        .filter(|name| *name != leader)
+    {
         cluster.kill(name)?;
     }
     cluster.start_all()?;
@@ -174,15 +221,17 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
     for is_replaced in [false, true] {
         let case = Case::new(&cluster)?;
         let mut upload = process::command(&bins::path("dfsctl")?);
-        let upload = upload.args(case.args(&cluster, false)).stdout(Stdio::piped()).spawn()?;
+        let upload = upload
+            .args(case.args(&cluster, false))
+            .stdout(Stdio::piped())
+            .spawn()?;
         wait::until("a part is stored", || case.noted() > 0)?;
         process::send(upload.id(), libc::SIGSTOP)?;
         // The manifest is deleted at the end.
         let noted = case.noted() as u64;
         let changed = match is_replaced {
-            true => {
-                files::write(&mount.join("new"), b"new").and_then(|()| fs::rename(mount.join("new"), mount.join("big")))
-            }
+            true => files::write(&mount.join("new"), b"new")
+                .and_then(|()| fs::rename(mount.join("new"), mount.join("big"))),
             false => fs::remove_file(mount.join("big")),
         };
         process::send(upload.id(), libc::SIGCONT)?;
@@ -190,7 +239,10 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
         ensure!((1..CHUNKS).contains(&noted), "the upload was over before");
         let output = upload.wait_with_output()?;
         let done: Value = serde_json::from_slice(&output.stdout)?;
-        ensure!(output.status.success() && done["remarks"].to_string().contains("published again"), "{done}");
+        ensure!(
+            output.status.success() && done["remarks"].to_string().contains("published again"),
+            "{done}"
+        );
         ensure!(done["sent_chunks"] == CHUNKS, "{done}");
         case.check(&cluster, &case.sha256)?;
     }
@@ -203,15 +255,24 @@ fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
     let case = Case::new(&cluster)?;
     let noted = case.cut_off(&cluster)?;
     // Changes the first chunk and extends the file.
-    let mut file = fs::OpenOptions::new().write(true).append(false).open(&case.source)?;
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .append(false)
+        .open(&case.source)?;
     file.write_all_at(&[0x5a; 7], 1000)?;
     std::io::Seek::seek(&mut file, std::io::SeekFrom::End(0))?;
     file.write_all(b"tail")?;
     drop(file);
     let done = case.resume_ok(&cluster)?;
     let remarks = done["remarks"].to_string();
-    ensure!(remarks.contains("changed since the interrupted upload"), "{remarks}");
-    ensure!(remarks.contains("1 chunks of") && remarks.contains("other bytes"), "{remarks}");
+    ensure!(
+        remarks.contains("changed since the interrupted upload"),
+        "{remarks}"
+    );
+    ensure!(
+        remarks.contains("1 chunks of") && remarks.contains("other bytes"),
+        "{remarks}"
+    );
     ensure!(done["reused_chunks"] == noted - 1, "{done}");
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
@@ -229,18 +290,25 @@ fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
     drop(file);
     let done = case.resume_ok(&cluster)?;
     ensure!(done["reused_chunks"] == noted - 1, "{done}");
-    ensure!(done["remarks"].to_string().contains("other bytes"), "{done}");
+    ensure!(
+        done["remarks"].to_string().contains("other bytes"),
+        "{done}"
+    );
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
 }
 
 #[test]
 fn a_manifest_of_another_cluster_is_refused_and_a_torn_one_is_named() -> Result<()> {
-    let (one, other) = (Cluster::builder().start()?, Cluster::builder().start()?);
+    let one = Cluster::builder().start()?;
+    let other = Cluster::builder().start()?;
     let case = Case::new(&one)?;
     case.cut_off(&one)?;
     let refused = case.resume(&other)?;
-    ensure!(refused.code == 1 && refused.stderr.contains("wrong_cluster"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("wrong_cluster"),
+        "{refused:?}"
+    );
     ensure!(refused.stderr.contains("resume it there"), "{refused:?}");
     // The manifest belongs to this cluster, but it is now truncated within its header.
     let path = case.manifest()?;
@@ -248,7 +316,10 @@ fn a_manifest_of_another_cluster_is_refused_and_a_torn_one_is_named() -> Result<
     fs::write(&path, &text[..40])?;
     let done = case.resume_ok(&one)?;
     ensure!(done["remarks"].to_string().contains("is damaged"), "{done}");
-    ensure!(done["reused_chunks"] == 0 && done["sent_chunks"] == CHUNKS, "{done}");
+    ensure!(
+        done["reused_chunks"] == 0 && done["sent_chunks"] == CHUNKS,
+        "{done}"
+    );
     case.check(&one, &case.sha256)?;
     other.finish([])?;
     one.finish([])

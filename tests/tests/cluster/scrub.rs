@@ -26,7 +26,11 @@ fn chunks(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, PathBuf>> {
 /// Ids of the chunks in the quarantine of a node.
 fn quarantined(cluster: &Cluster, node: &str) -> Result<BTreeSet<String>> {
     let files = list(&cluster.data_dir(node).join("quarantine"), ".bad")?;
-    Ok(files.keys().filter_map(|name| name.split('-').next()).map(str::to_owned).collect())
+    Ok(files
+        .keys()
+        .filter_map(|name| name.split('-').next())
+        .map(str::to_owned)
+        .collect())
 }
 
 fn list(dir: &Path, suffix: &str) -> Result<BTreeMap<String, PathBuf>> {
@@ -54,7 +58,8 @@ fn events(cluster: &Cluster, kind: &str) -> Result<Vec<Value>> {
 
 /// State of the only disk of a node according to `dfsctl scrub status`.
 fn scrub(cluster: &Cluster, node: &str) -> Result<Value> {
-    let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["scrub", "status", node, "--json"])?)?;
+    let status: Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["scrub", "status", node, "--json"])?)?;
     Ok(status["nodes"][0]["disks"][0].clone())
 }
 
@@ -63,18 +68,27 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
-fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_read() -> Result<()> {
+fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_read() -> Result<()>
+{
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
     let size = 256 * 1024;
-    let sums: Vec<String> =
-        (0..24).map(|n| files::write_noise(&mount.join(format!("f{n}")), n, size)).collect::<Result<_>>()?;
+    let sums: Vec<String> = (0..24)
+        .map(|n| files::write_noise(&mount.join(format!("f{n}")), n, size))
+        .collect::<Result<_>>()?;
     cluster.wait_healthy()?;
     // Twenty different chunks, distributed over the nodes, each damaged at a different position.
     let mut victims: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    let ids: Vec<String> = chunks(&cluster, "storage-1")?.into_keys().take(20).collect();
+    let ids: Vec<String> = chunks(&cluster, "storage-1")?
+        .into_keys()
+        .take(20)
+        .collect();
     ensure!(ids.len() == 20, "only {} chunks", ids.len());
-    for ((id, node), place) in ids.iter().zip(["storage-1", "storage-2", "storage-3"].into_iter().cycle()).zip(0..) {
+    for ((id, node), place) in ids
+        .iter()
+        .zip(["storage-1", "storage-2", "storage-3"].into_iter().cycle())
+        .zip(0..)
+    {
         let path = &chunks(&cluster, node)?[id];
         flip(path, place * 12_000)?;
         victims.entry(node).or_default().insert(id.clone());
@@ -84,20 +98,30 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
     let mut round = || -> Result<bool> {
         mount.remount()?;
         for (n, sum) in sums.iter().enumerate() {
-            ensure!(files::sha256(&mount.join(format!("f{n}")))? == *sum, "f{n} differs");
+            ensure!(
+                files::sha256(&mount.join(format!("f{n}")))? == *sum,
+                "f{n} differs"
+            );
         }
         Ok(fs::read_to_string(mount.process().log())?.contains("found a bad copy"))
     };
-    wait::until_some("a reader meets a bad copy", || round().map(|has_met| has_met.then_some(())).transpose())??;
+    wait::until_some("a reader meets a bad copy", || {
+        round().map(|has_met| has_met.then_some(())).transpose()
+    })??;
     // Otherwise the reads during the scrub would come from the page cache.
     mount.remount()?;
-    let (stop, reads, wrong) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let reads = AtomicU64::new(0);
+    let wrong = AtomicU64::new(0);
     thread::scope(|scope| -> Result<()> {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 for (n, sum) in sums.iter().enumerate() {
                     let got = files::sha256(&mount.join(format!("f{n}")));
-                    wrong.fetch_add(u64::from(!got.is_ok_and(|got| got == *sum)), Ordering::Relaxed);
+                    wrong.fetch_add(
+                        u64::from(!got.is_ok_and(|got| got == *sum)),
+                        Ordering::Relaxed,
+                    );
                     reads.fetch_add(1, Ordering::Relaxed);
                 }
             }
@@ -111,7 +135,8 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
             }
             for (node, bad) in &victims {
                 wait::until(&format!("{node} has good copies again"), || {
-                    chunks(&cluster, node).is_ok_and(|found| bad.iter().all(|id| found.contains_key(id)))
+                    chunks(&cluster, node)
+                        .is_ok_and(|found| bad.iter().all(|id| found.contains_key(id)))
                 })?;
             }
             cluster.wait_healthy()
@@ -119,7 +144,10 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
         stop.store(true, Ordering::Relaxed);
         done
     })?;
-    ensure!(reads.load(Ordering::Relaxed) >= 24 && wrong.load(Ordering::Relaxed) == 0, "{wrong:?} of {reads:?} reads");
+    ensure!(
+        reads.load(Ordering::Relaxed) >= 24 && wrong.load(Ordering::Relaxed) == 0,
+        "{wrong:?} of {reads:?} reads"
+    );
     let all: BTreeSet<String> = ids.into_iter().collect();
     // The events are written once a second.
     wait::until("the events name them all", || {
@@ -127,12 +155,20 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
         let told = events(&cluster, "copy-quarantined").unwrap_or_default();
         told.iter().filter_map(named).collect::<BTreeSet<_>>() == all
     })?;
-    wait::until("the passes are told", || events(&cluster, "scrub-pass").is_ok_and(|events| events.len() >= 3))?;
+    wait::until("the passes are told", || {
+        events(&cluster, "scrub-pass").is_ok_and(|events| events.len() >= 3)
+    })?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
-    let explained: Value = serde_json::from_str(&cluster.dfsctl_ok(&["explain", "/f0", "--json"])?)?;
+    let explained: Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["explain", "/f0", "--json"])?)?;
     let nodes = explained["nodes"].as_array().context("nodes")?;
     // Replaced copies are newer than the pass, so not every node has this time.
-    ensure!(nodes.iter().any(|node| node["verified_ns"].as_i64().is_some_and(|ns| ns > 0)), "{explained}");
+    ensure!(
+        nodes
+            .iter()
+            .any(|node| node["verified_ns"].as_i64().is_some_and(|ns| ns > 0)),
+        "{explained}"
+    );
     cluster.finish([mount])
 }
 
@@ -152,10 +188,19 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
     // The footer contains the file id.
     let stat: Value = serde_json::from_str(&cluster.dfsctl_ok(&["stat", "/bad", "--json"])?)?;
     let file: Vec<u8> = (0..16)
-        .map(|at| Ok(u8::from_str_radix(&stat["file_id"].as_str().context("an id")?[2 * at..2 * at + 2], 16)?))
+        .map(|at| {
+            Ok(u8::from_str_radix(
+                &stat["file_id"].as_str().context("an id")?[2 * at..2 * at + 2],
+                16,
+            )?)
+        })
         .collect::<Result<_>>()?;
-    let of_file = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes.windows(16).any(|window| window == file));
-    let found = chunks(&cluster, nodes[0])?.into_iter().find(|(_, path)| of_file(path));
+    let of_file = |path: &PathBuf| {
+        fs::read(path).is_ok_and(|bytes| bytes.windows(16).any(|window| window == file))
+    };
+    let found = chunks(&cluster, nodes[0])?
+        .into_iter()
+        .find(|(_, path)| of_file(path));
     let (id, _) = found.context("a chunk")?;
     // Damage the same position in all copies. Otherwise a reader would combine the good blocks of different copies.
     for node in nodes {
@@ -165,15 +210,27 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
     let errno = files::errno(fs::read(mount.join("bad")));
     ensure!(errno == libc::EIO, "errno {errno}");
     for node in nodes {
-        wait::until("it is set aside", || quarantined(&cluster, node).is_ok_and(|found| found.contains(&id)))?;
+        wait::until("it is set aside", || {
+            quarantined(&cluster, node).is_ok_and(|found| found.contains(&id))
+        })?;
     }
-    wait::until("it counts as missing", || cluster.status().is_ok_and(|status| status["chunks"]["missing"] == 1))?;
+    wait::until("it counts as missing", || {
+        cluster
+            .status()
+            .is_ok_and(|status| status["chunks"]["missing"] == 1)
+    })?;
     let fsck = cluster.dfsctl(&["fsck", "/", "--json"])?;
     ensure!(fsck.code == 7, "{fsck:?}");
     let report: Value = serde_json::from_str(&fsck.stdout)?;
-    ensure!(report["findings"][0]["path"] == "/bad" && report["lost"] == 1, "{report}");
+    ensure!(
+        report["findings"][0]["path"] == "/bad" && report["lost"] == 1,
+        "{report}"
+    );
     let explained = cluster.dfsctl(&["explain", "/bad"])?;
-    ensure!(explained.code == 7 && explained.stdout.contains("quarantine"), "{explained:?}");
+    ensure!(
+        explained.code == 7 && explained.stdout.contains("quarantine"),
+        "{explained:?}"
+    );
     ensure!(files::sha256(&mount.join("good"))? == sum);
     // The quarantine may keep nothing, but must keep these copies because there is no good one. Each start checks the
     // limit immediately.
@@ -184,7 +241,9 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
     cluster.wait_alive(3)?;
     cluster.dfsctl_ok(&["scrub", "start"])?;
     wait::until("passes are done", || {
-        nodes.iter().all(|node| scrub(&cluster, node).is_ok_and(|disk| !disk["last"].is_null()))
+        nodes
+            .iter()
+            .all(|node| scrub(&cluster, node).is_ok_and(|disk| !disk["last"].is_null()))
     })?;
     for node in nodes {
         ensure!(quarantined(&cluster, node)?.contains(&id), "{node}");
@@ -194,7 +253,10 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
 
 #[test]
 fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().storage_flag("--scrub-tranquility", "1000").start()?;
+    let mut cluster = Cluster::builder()
+        .faults()
+        .storage_flag("--scrub-tranquility", "1000")
+        .start()?;
     let mount = cluster.mount()?;
     for n in 0..300 {
         files::write_noise(&mount.join(format!("f{n}")), n, 20_000)?;
@@ -209,30 +271,52 @@ fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
     cluster.kill(node)?;
     let noted = fs::read_to_string(&file)?;
     let value = |key: &str| -> Result<u64> {
-        let line = noted.lines().rev().find_map(|line| line.strip_prefix(&format!("{key} = "))).context("noted")?;
+        let line = noted
+            .lines()
+            .rev()
+            .find_map(|line| line.strip_prefix(&format!("{key} = ")))
+            .context("noted")?;
         Ok(line.parse()?)
     };
-    let (started, chunks) = (value("started_ns")?, value("chunks")?);
-    ensure!(chunks > 0 && chunks <= number(&before["chunks"]) + 64, "{noted}\n{before}");
+    let started = value("started_ns")?;
+    let chunks = value("chunks")?;
+    ensure!(
+        chunks > 0 && chunks <= number(&before["chunks"]) + 64,
+        "{noted}\n{before}"
+    );
     // The leader shows the last report of the killed process until the new one reports.
     let last = scrub(&cluster, node)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
     let after = wait::until_some("it goes on", || {
-        scrub(&cluster, node).ok().filter(|now| now["scrub"] == "running" && *now != last)
+        scrub(&cluster, node)
+            .ok()
+            .filter(|now| now["scrub"] == "running" && *now != last)
     })?;
-    ensure!(number(&after["started_ns"]) == started, "it began anew: {after}");
+    ensure!(
+        number(&after["started_ns"]) == started,
+        "it began anew: {after}"
+    );
     ensure!(number(&after["chunks"]) >= chunks, "{after} behind {noted}");
     // A paused scrub stays paused, even after a restart.
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
-    wait::until("it stands still", || scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused"))?;
-    wait::until("that is noted", || fs::read_to_string(&file).is_ok_and(|text| text.contains("paused = true")))?;
+    wait::until("it stands still", || {
+        scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused")
+    })?;
+    wait::until("that is noted", || {
+        fs::read_to_string(&file).is_ok_and(|text| text.contains("paused = true"))
+    })?;
     cluster.kill(node)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
-    wait::until("it is still paused", || scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused"))?;
+    wait::until("it is still paused", || {
+        scrub(&cluster, node).is_ok_and(|now| now["scrub"] == "paused")
+    })?;
     let paused = scrub(&cluster, node)?;
-    ensure!(number(&paused["chunks"]) >= chunks && number(&paused["started_ns"]) == started, "{paused}");
+    ensure!(
+        number(&paused["chunks"]) >= chunks && number(&paused["started_ns"]) == started,
+        "{paused}"
+    );
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("it goes on", || {
         scrub(&cluster, node).is_ok_and(|now| number(&now["chunks"]) > number(&paused["chunks"]))
@@ -245,7 +329,8 @@ fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
 fn a_scrub_is_resumed_by_a_leader_that_did_not_pause_it() -> Result<()> {
     let mut cluster = Cluster::builder().metas(1).faults().start()?;
     let node = "storage-1";
-    let is_paused = |cluster: &Cluster| scrub(cluster, node).is_ok_and(|disk| disk["scrub"] == "paused");
+    let is_paused =
+        |cluster: &Cluster| scrub(cluster, node).is_ok_and(|disk| disk["scrub"] == "paused");
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
     wait::until("it is paused", || is_paused(&cluster))?;
     cluster.kill("meta-1")?;
@@ -254,7 +339,8 @@ fn a_scrub_is_resumed_by_a_leader_that_did_not_pause_it() -> Result<()> {
     wait::until("it has told the new leader", || is_paused(&cluster))?;
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
     wait::until("it goes on", || {
-        scrub(&cluster, node).is_ok_and(|disk| disk["scrub"].is_string() && disk["scrub"] != "paused")
+        scrub(&cluster, node)
+            .is_ok_and(|disk| disk["scrub"].is_string() && disk["scrub"] != "paused")
     })?;
     cluster.finish([])
 }
@@ -268,10 +354,17 @@ fn a_truncated_chunk_file_is_replaced() -> Result<()> {
     let node = "storage-3";
     let (id, path) = chunks(&cluster, node)?.pop_first().context("a chunk")?;
     let size = fs::metadata(&path)?.len();
-    fs::OpenOptions::new().write(true).open(&path)?.set_len(size / 2)?;
+    fs::OpenOptions::new()
+        .write(true)
+        .open(&path)?
+        .set_len(size / 2)?;
     cluster.dfsctl_ok(&["scrub", "start", node])?;
-    wait::until("it is set aside", || quarantined(&cluster, node).is_ok_and(|found| found.contains(&id)))?;
-    wait::until("it is whole again", || fs::metadata(&path).is_ok_and(|meta| meta.len() == size))?;
+    wait::until("it is set aside", || {
+        quarantined(&cluster, node).is_ok_and(|found| found.contains(&id))
+    })?;
+    wait::until("it is whole again", || {
+        fs::metadata(&path).is_ok_and(|meta| meta.len() == size)
+    })?;
     cluster.wait_healthy()?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
     ensure!(files::sha256(&mount.join("f"))? == sum);
@@ -290,7 +383,10 @@ fn the_inventory_tells_what_a_killed_node_could_not() -> Result<()> {
     cluster.kill(node)?;
     let (id, path) = chunks(&cluster, node)?.pop_first().context("a chunk")?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    let aside = cluster.data_dir(node).join("quarantine").join(format!("{id}-{now_ms:013}-00000000.bad"));
+    let aside = cluster
+        .data_dir(node)
+        .join("quarantine")
+        .join(format!("{id}-{now_ms:013}-00000000.bad"));
     fs::rename(&path, &aside)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
@@ -305,21 +401,39 @@ fn the_inventory_tells_what_a_killed_node_could_not() -> Result<()> {
 fn orders_name_nodes_that_exist_and_say_who_has_not_taken_them() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let unknown = cluster.dfsctl(&["scrub", "start", "storage-9"])?;
-    ensure!(unknown.code == 3 && unknown.stderr.contains("storage-9"), "{unknown:?}");
+    ensure!(
+        unknown.code == 3 && unknown.stderr.contains("storage-9"),
+        "{unknown:?}"
+    );
     cluster.kill("storage-2")?;
     wait::until("it is dead", || {
         cluster.status().is_ok_and(|status| {
-            status["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|node| node["state"] == "dead"))
+            status["nodes"]
+                .as_array()
+                .is_some_and(|nodes| nodes.iter().any(|node| node["state"] == "dead"))
         })
     })?;
     let partly = cluster.dfsctl(&["scrub", "pause", "--json"])?;
-    ensure!(partly.code == 8 && partly.stderr.contains("storage-2"), "{partly:?}");
+    ensure!(
+        partly.code == 8 && partly.stderr.contains("storage-2"),
+        "{partly:?}"
+    );
     let told: Value = serde_json::from_str(&partly.stdout)?;
-    let taken: BTreeSet<&str> = told["taken"].as_array().context("names")?.iter().filter_map(Value::as_str).collect();
-    ensure!(taken == BTreeSet::from(["storage-1", "storage-3"]), "{told}");
+    let taken: BTreeSet<&str> = told["taken"]
+        .as_array()
+        .context("names")?
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
+    ensure!(
+        taken == BTreeSet::from(["storage-1", "storage-3"]),
+        "{told}"
+    );
     cluster.start("storage-2")?;
     cluster.wait_alive(3)?;
     // The order is still pending for this node.
-    wait::until("it is told", || scrub(&cluster, "storage-2").is_ok_and(|now| now["scrub"] == "paused"))?;
+    wait::until("it is told", || {
+        scrub(&cluster, "storage-2").is_ok_and(|now| now["scrub"] == "paused")
+    })?;
     cluster.finish([])
 }

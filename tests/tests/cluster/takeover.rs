@@ -39,18 +39,32 @@ const DIED: [&str; 4] = [
 const DFSCTL_PATIENCE: Duration = Duration::from_secs(3);
 
 fn cluster() -> Result<Cluster> {
-    DIED.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words)).start()
+    DIED.iter()
+        .fold(Cluster::builder(), |builder, words| {
+            builder.expect_log(words)
+        })
+        .start()
 }
 
 fn flock(file: &File, operation: i32) -> io::Result<()> {
     // SAFETY: flock(2) on an open descriptor.
-    if unsafe { libc::flock(file.as_raw_fd(), operation) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if unsafe { libc::flock(file.as_raw_fd(), operation) } == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Takes or releases a lock of fcntl(2) on a part of a file.
 fn fcntl(file: &File, command: i32, kind: i32) -> io::Result<()> {
     let kind = i16::try_from(kind).expect("small");
-    let lock = libc::flock { l_type: kind, l_whence: 0, l_start: 10, l_len: 20, l_pid: 0 };
+    let lock = libc::flock {
+        l_type: kind,
+        l_whence: 0,
+        l_start: 10,
+        l_len: 20,
+        l_pid: 0,
+    };
     // SAFETY: the pointer refers to a struct flock that outlives the call.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw const lock) } {
         0 => Ok(()),
@@ -60,15 +74,26 @@ fn fcntl(file: &File, command: i32, kind: i32) -> io::Result<()> {
 
 /// Repeatedly creates, fills, renames, reads and removes files until told to stop. Counts the rounds and returns the
 /// errors.
-fn busy(dir: &Path, me: usize, stop: &AtomicBool, rounds: &AtomicU64) -> Vec<(&'static str, io::Error)> {
+fn busy(
+    dir: &Path,
+    me: usize,
+    stop: &AtomicBool,
+    rounds: &AtomicU64,
+) -> Vec<(&'static str, io::Error)> {
     let mut errors = Vec::new();
-    let (one, two, sub) = (dir.join(format!("a{me}")), dir.join(format!("b{me}")), dir.join(format!("d{me}")));
+    let one = dir.join(format!("a{me}"));
+    let two = dir.join(format!("b{me}"));
+    let sub = dir.join(format!("d{me}"));
     while !stop.load(Ordering::Relaxed) {
         let content = noise(rounds.load(Ordering::Relaxed), 10_000);
         let steps: [(&'static str, &dyn Fn() -> io::Result<()>); 6] = [
             ("write", &|| files::write(&one, &content)),
             ("rename", &|| fs::rename(&one, &two)),
-            ("read", &|| (fs::read(&two)? == content).then_some(()).ok_or_else(|| io::Error::other("other bytes"))),
+            ("read", &|| {
+                (fs::read(&two)? == content)
+                    .then_some(())
+                    .ok_or_else(|| io::Error::other("other bytes"))
+            }),
             ("remove", &|| fs::remove_file(&two)),
             ("mkdir", &|| fs::create_dir(&sub)),
             ("rmdir", &|| fs::remove_dir(&sub)),
@@ -77,7 +102,11 @@ fn busy(dir: &Path, me: usize, stop: &AtomicBool, rounds: &AtomicU64) -> Vec<(&'
             if let Err(error) = step() {
                 errors.push((name, error));
                 // It is unknown whether the operation took effect, so start over.
-                let _ = (fs::remove_file(&one), fs::remove_file(&two), fs::remove_dir(&sub));
+                let _ = (
+                    fs::remove_file(&one),
+                    fs::remove_file(&two),
+                    fs::remove_dir(&sub),
+                );
                 break;
             }
         }
@@ -87,19 +116,29 @@ fn busy(dir: &Path, me: usize, stop: &AtomicBool, rounds: &AtomicU64) -> Vec<(&'
 }
 
 /// Runs several busy programs on the mount during `event`, and returns their errors.
-fn during(mount: &Background, event: impl FnOnce() -> Result<()>) -> Result<Vec<(&'static str, io::Error)>> {
+fn during(
+    mount: &Background,
+    event: impl FnOnce() -> Result<()>,
+) -> Result<Vec<(&'static str, io::Error)>> {
     const PROGRAMS: usize = 4;
-    let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let rounds = AtomicU64::new(0);
     thread::scope(|scope| {
-        let (stop, rounds) = (&stop, &rounds);
-        let all: Vec<_> = (0..PROGRAMS).map(|me| scope.spawn(move || busy(mount.path(), me, stop, rounds))).collect();
+        let stop = &stop;
+        let rounds = &rounds;
+        let all: Vec<_> = (0..PROGRAMS)
+            .map(|me| scope.spawn(move || busy(mount.path(), me, stop, rounds)))
+            .collect();
         let until = |more: u64| {
             let goal = rounds.load(Ordering::Relaxed) + more;
             wait::until("programs go on", || rounds.load(Ordering::Relaxed) >= goal)
         };
         let outcome = until(8).and_then(|()| event()).and_then(|()| until(16));
         stop.store(true, Ordering::Relaxed);
-        let errors = all.into_iter().flat_map(|one| one.join().unwrap_or_default()).collect();
+        let errors = all
+            .into_iter()
+            .flat_map(|one| one.join().unwrap_or_default())
+            .collect();
         outcome.map(|()| errors)
     })
 }
@@ -122,12 +161,32 @@ fn a_mount_whose_process_is_killed_goes_on() -> Result<()> {
         // Each program has at most one operation in flight. A request of the dead process may still take effect a
         // moment later, after the program has cleaned up.
         let is = |error: &io::Error, errno| error.raw_os_error() == Some(errno);
-        ensure!(errors.iter().all(|(_, error)| is(error, libc::EIO) || is(error, libc::EEXIST)), "{errors:?}");
-        ensure!(errors.iter().filter(|(_, error)| is(error, libc::EIO)).count() <= 4, "{errors:?}");
-        ensure!(mount.report()?["predecessors"] == round, "{}", mount.report()?);
+        ensure!(
+            errors
+                .iter()
+                .all(|(_, error)| is(error, libc::EIO) || is(error, libc::EEXIST)),
+            "{errors:?}"
+        );
+        ensure!(
+            errors
+                .iter()
+                .filter(|(_, error)| is(error, libc::EIO))
+                .count()
+                <= 4,
+            "{errors:?}"
+        );
+        ensure!(
+            mount.report()?["predecessors"] == round,
+            "{}",
+            mount.report()?
+        );
     }
     ensure!(fs::read(mount.join("before"))? == noise(1, 5_000_000));
-    ensure!(files::names(mount.path())? == ["before"], "{:?}", files::names(mount.path())?);
+    ensure!(
+        files::names(mount.path())? == ["before"],
+        "{:?}",
+        files::names(mount.path())?
+    );
     mount.unmount()?;
     cluster.finish([])
 }
@@ -141,7 +200,8 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
     for name in ["replaced", "removed", "kept"] {
         files::write(&mount.join(name), &old)?;
     }
-    let mut readers = ["replaced", "removed", "kept"].map(|name| File::open(mount.join(name)).expect("it is there"));
+    let mut readers = ["replaced", "removed", "kept"]
+        .map(|name| File::open(mount.join(name)).expect("it is there"));
     for reader in &mut readers {
         let mut head = vec![0; 1000];
         reader.read_exact(&mut head)?;
@@ -149,13 +209,17 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
     }
     files::write(&mount.join("new"), &noise(2, 100))?;
     let both = || OpenOptions::new().read(true).write(true).clone();
-    let unwritten = ["replaced", "removed"].map(|name| both().open(mount.join(name)).expect("it is there"));
+    let unwritten =
+        ["replaced", "removed"].map(|name| both().open(mount.join(name)).expect("it is there"));
     fs::rename(mount.join("new"), mount.join("replaced"))?;
     fs::remove_file(mount.join("removed"))?;
     // Ask before anything is written, because this starts a program. That program closes the descriptors that it
     // inherits, which would publish the files.
     let before = mount.server()?;
-    let mut append = OpenOptions::new().append(true).create(true).open(mount.join("log"))?;
+    let mut append = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .open(mount.join("log"))?;
     append.write_all(b"one\n")?;
     append.sync_all()?;
     let mut lost = both().create_new(true).open(mount.join("lost"))?;
@@ -165,7 +229,9 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
     process::send(before, libc::SIGKILL)?;
     for (name, reader) in ["replaced", "removed", "kept"].iter().zip(&mut readers) {
         let mut rest = Vec::new();
-        reader.read_to_end(&mut rest).with_context(|| (*name).to_owned())?;
+        reader
+            .read_to_end(&mut rest)
+            .with_context(|| (*name).to_owned())?;
         ensure!(rest == old[1000..], "{name}: {} bytes", rest.len());
         ensure!(reader.metadata()?.size() == old.len() as u64, "{name}");
     }
@@ -173,7 +239,11 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
     for mut file in unwritten {
         let mut content = Vec::new();
         file.read_to_end(&mut content)?;
-        ensure!(content == old, "{} bytes of a file that was open for writing", content.len());
+        ensure!(
+            content == old,
+            "{} bytes of a file that was open for writing",
+            content.len()
+        );
     }
     append.write_all(b"two\n")?;
     files::close(append)?;
@@ -181,13 +251,21 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
         let mut file = file;
         ensure!(errno(file.write_all(b"more")) == libc::EIO);
         ensure!(errno(file.sync_all()) == libc::EIO);
-        ensure!(errno(file.seek(SeekFrom::Start(0)).and_then(|_| file.read(&mut [0; 10]))) == libc::EIO);
+        ensure!(
+            errno(
+                file.seek(SeekFrom::Start(0))
+                    .and_then(|_| file.read(&mut [0; 10]))
+            ) == libc::EIO
+        );
         ensure!(errno(files::close(file)) == libc::EIO, "close must tell");
     }
     ensure!(fs::read(mount.join("log"))? == b"one\ntwo\n");
     ensure!(fs::read(mount.join("kept"))? == old);
     for dir in [mount.path(), other.path()] {
-        let names: Vec<_> = files::names(dir)?.into_iter().map(|name| name.to_string_lossy().into_owned()).collect();
+        let names: Vec<_> = files::names(dir)?
+            .into_iter()
+            .map(|name| name.to_string_lossy().into_owned())
+            .collect();
         ensure!(names == ["kept", "log", "replaced"], "{names:?}");
     }
     // A handle that has lost data keeps failing after the next crash.
@@ -211,13 +289,17 @@ fn locks_survive_the_process() -> Result<()> {
     let other = cluster.mount()?;
     for name in ["flocked", "recorded"] {
         files::write(&mount.join(name), &[0; 100])?;
-        wait::within("it is seen", wait::SEEN_WITHIN, || other.join(name).exists())?;
+        wait::within("it is seen", wait::SEEN_WITHIN, || {
+            other.join(name).exists()
+        })?;
     }
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
-    let (held, wanted) = (open(&mount.join("flocked"))?, open(&other.join("flocked"))?);
+    let held = open(&mount.join("flocked"))?;
+    let wanted = open(&other.join("flocked"))?;
     flock(&held, libc::LOCK_EX)?;
     let record = |file: &File, kind: i32| fcntl(file, libc::F_SETLK, kind);
-    let (held_part, wanted_part) = (open(&mount.join("recorded"))?, open(&other.join("recorded"))?);
+    let held_part = open(&mount.join("recorded"))?;
+    let wanted_part = open(&other.join("recorded"))?;
     record(&held_part, libc::F_WRLCK)?;
     let before = mount.kill_server()?;
     mount.until_served_by_another(before)?;
@@ -231,7 +313,9 @@ fn locks_survive_the_process() -> Result<()> {
     record(&wanted_part, libc::F_WRLCK)?;
     // Closing the file releases a lock that was taken through an earlier process of the mount.
     drop(held);
-    wait::until("the lock is free", || flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok())?;
+    wait::until("the lock is free", || {
+        flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+    })?;
     drop((wanted, wanted_part, held_part));
     mount.unmount()?;
     cluster.finish([other])
@@ -244,12 +328,21 @@ fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
     wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
-    let wanted = File::options().read(true).write(true).open(other.join("f"))?;
+    let wanted = File::options()
+        .read(true)
+        .write(true)
+        .open(other.join("f"))?;
     // The kernel does not name the owners of these locks when their files are closed: a lock through a descriptor for
     // reading, and one of the open file.
-    for (command, kind) in [(libc::F_SETLK, libc::F_RDLCK), (libc::F_OFD_SETLK, libc::F_WRLCK)] {
+    for (command, kind) in [
+        (libc::F_SETLK, libc::F_RDLCK),
+        (libc::F_OFD_SETLK, libc::F_WRLCK),
+    ] {
         for is_orderly in [true, false] {
-            let held = File::options().read(true).write(kind == libc::F_WRLCK).open(mount.join("f"))?;
+            let held = File::options()
+                .read(true)
+                .write(kind == libc::F_WRLCK)
+                .open(mount.join("f"))?;
             let another = File::open(mount.join("f"))?;
             fcntl(&held, command, kind)?;
             if is_orderly {
@@ -258,7 +351,10 @@ fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
                 let before = mount.kill_server()?;
                 mount.until_served_by_another(before)?;
             }
-            ensure!(errno(fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK)) == libc::EAGAIN, "{command} is kept");
+            ensure!(
+                errno(fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK)) == libc::EAGAIN,
+                "{command} is kept"
+            );
             drop(held);
             wait::within("the lock is free", wait::SEEN_WITHIN, || {
                 fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK).is_ok()
@@ -274,21 +370,30 @@ fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
 
 #[test]
 fn a_lock_ends_although_the_next_process_cannot_reach_the_cluster() -> Result<()> {
-    let mut cluster =
-        DIED.iter().fold(Cluster::builder().faults(), |builder, words| builder.expect_log(words)).start()?;
+    let mut cluster = DIED
+        .iter()
+        .fold(Cluster::builder().faults(), |builder, words| {
+            builder.expect_log(words)
+        })
+        .start()?;
     let mount = Background::start(&cluster, "m", "timeout=8s")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
     wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
     let held = File::open(mount.join("f"))?;
-    let wanted = File::options().read(true).write(true).open(other.join("f"))?;
+    let wanted = File::options()
+        .read(true)
+        .write(true)
+        .open(other.join("f"))?;
     fcntl(&held, libc::F_SETLK, libc::F_RDLCK)?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
     let before = mount.kill_server()?;
     mount.until_served_by_another(before)?;
     drop(held);
     cluster.node("meta-1").signal(libc::SIGCONT)?;
-    wait::until("the lock is free", || fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK).is_ok())?;
+    wait::until("the lock is free", || {
+        fcntl(&wanted, libc::F_SETLK, libc::F_WRLCK).is_ok()
+    })?;
     drop(wanted);
     mount.unmount()?;
     cluster.finish([other])
@@ -298,12 +403,16 @@ fn a_lock_ends_although_the_next_process_cannot_reach_the_cluster() -> Result<()
 fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()> {
     // With such long names, a program reads about a hundred entries at once.
     const ENTRIES: usize = 600;
-    let cluster = DIED.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words));
+    let cluster = DIED.iter().fold(Cluster::builder(), |builder, words| {
+        builder.expect_log(words)
+    });
     let cluster = cluster.expect_log("the next entry is unknown").start()?;
     let mount = Background::start(&cluster, "m", "")?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
-    let fill = |entries: usize| (0..entries).try_for_each(|i| fs::create_dir(dir.join(format!("{i:0250}"))));
+    let fill = |entries: usize| {
+        (0..entries).try_for_each(|i| fs::create_dir(dir.join(format!("{i:0250}"))))
+    };
     let remove = |entry: io::Result<fs::DirEntry>| fs::remove_dir(entry?.path());
     fill(ENTRIES)?;
     let mut listing = fs::read_dir(&dir)?;
@@ -313,7 +422,11 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
     }
     listing.try_for_each(remove)?;
     drop(listing);
-    ensure!(files::names(&dir)?.is_empty(), "{} entries were not shown", files::names(&dir)?.len());
+    ensure!(
+        files::names(&dir)?.is_empty(),
+        "{} entries were not shown",
+        files::names(&dir)?.len()
+    );
     // After a crash nobody knows where the program was. It is told so, unless it has read everything.
     for (entries, is_told) in [(ENTRIES, true), (10, false)] {
         fill(entries)?;
@@ -322,7 +435,10 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
         let before = mount.kill_server()?;
         mount.until_served_by_another(before)?;
         let outcome = listing.try_for_each(remove);
-        ensure!(outcome.is_err() == is_told, "{entries} entries: {outcome:?}");
+        ensure!(
+            outcome.is_err() == is_told,
+            "{entries} entries: {outcome:?}"
+        );
         fs::read_dir(&dir)?.try_for_each(remove)?;
     }
     mount.unmount()?;
@@ -335,7 +451,10 @@ fn a_log_goes_on_after_the_process_has_died_with_a_line() -> Result<()> {
     let mount = Background::start(&cluster, "m", "commit=0")?;
     // Asked before the log is open, because this starts a program.
     let before = mount.server()?;
-    let mut log = OpenOptions::new().append(true).create(true).open(mount.join("log"))?;
+    let mut log = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .open(mount.join("log"))?;
     log.write_all(b"one\n")?;
     log.sync_all()?;
     log.write_all(b"lost\n")?;
@@ -364,10 +483,18 @@ fn an_upgrade_is_not_noticed() -> Result<()> {
     for _ in 0..3 {
         let errors = during(&mount, || {
             let before = mount.server()?;
-            let told = program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?, "--json"])?;
+            let told = program::dfsctl(&[
+                "mount",
+                "upgrade",
+                mount.path().to_str().context("text")?,
+                "--json",
+            ])?;
             ensure!(told.code == 0, "{told:?}");
             let told: serde_json::Value = serde_json::from_str(&told.stdout)?;
-            ensure!(told["before"]["pid"] == before && told["now"]["pid"] == mount.server()?, "{told}");
+            ensure!(
+                told["before"]["pid"] == before && told["now"]["pid"] == mount.server()?,
+                "{told}"
+            );
             Ok(())
         })?;
         ensure!(errors.is_empty(), "{errors:?}");
@@ -376,7 +503,11 @@ fn an_upgrade_is_not_noticed() -> Result<()> {
     files::close(written)?;
     let mut content = Vec::new();
     read.read_to_end(&mut content)?;
-    ensure!(content == [noise(1, 5_000_000), noise(2, 5_000_000)].concat(), "{} bytes", content.len());
+    ensure!(
+        content == [noise(1, 5_000_000), noise(2, 5_000_000)].concat(),
+        "{} bytes",
+        content.len()
+    );
     let again = File::open(mount.join("locked"))?;
     ensure!(errno(flock(&again, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
     drop((read, locked, again));
@@ -388,14 +519,23 @@ fn an_upgrade_is_not_noticed() -> Result<()> {
 fn an_upgrade_that_would_lose_something_is_refused() -> Result<()> {
     let mut cluster = cluster()?;
     let mount = Background::start(&cluster, "m", "")?;
-    let upgrade = |path: &Path| program::dfsctl(&["mount", "upgrade", path.to_str().context("text")?]);
+    let upgrade =
+        |path: &Path| program::dfsctl(&["mount", "upgrade", path.to_str().context("text")?]);
     let path = mount.join("temporary");
-    let mut temporary = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    let mut temporary = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)?;
     temporary.write_all(b"only here")?;
     fs::remove_file(&path)?;
     let server = mount.server()?;
     let refused = upgrade(mount.path())?;
-    ensure!(refused.code != 0 && refused.stderr.contains("without a name"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("without a name"),
+        "{refused:?}"
+    );
     ensure!(mount.server()? == server);
     let mut content = String::new();
     temporary.seek(SeekFrom::Start(0))?;
@@ -407,13 +547,19 @@ fn an_upgrade_that_would_lose_something_is_refused() -> Result<()> {
     let unwritten = OpenOptions::new().write(true).open(&path)?;
     fs::remove_file(&path)?;
     let refused = upgrade(mount.path())?;
-    ensure!(refused.code != 0 && refused.stderr.contains("without a name"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("without a name"),
+        "{refused:?}"
+    );
     drop(unwritten);
     let done = upgrade(mount.path())?;
     ensure!(done.code == 0, "{done:?}");
     let foreground = cluster.mount()?;
     let refused = upgrade(foreground.path())?;
-    ensure!(refused.code != 0 && refused.stderr.contains("no supervisor"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("no supervisor"),
+        "{refused:?}"
+    );
     mount.unmount()?;
     cluster.finish([foreground])
 }
@@ -435,7 +581,10 @@ fn an_upgrade_while_the_cluster_is_away_is_refused_and_loses_nothing() -> Result
     let refused = upgrade.wait_with_output()?;
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     let why = String::from_utf8_lossy(&refused.stderr);
-    ensure!(!refused.status.success() && why.contains("the cluster does not answer"), "{why}");
+    ensure!(
+        !refused.status.success() && why.contains("the cluster does not answer"),
+        "{why}"
+    );
     wait::until("it works again", || fs::read_dir(mount.path()).is_ok())?;
     written.sync_all()?;
     files::close(written)?;
@@ -450,8 +599,15 @@ fn the_status_of_a_mount_is_known_while_an_upgrade_is_in_progress() -> Result<()
     let mount = Background::start(&cluster, "m", "timeout=60s")?;
     let before = mount.server()?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    let mut first = process::command(&bins::path("dfsctl")?).args(["mount", "upgrade"]).arg(mount.path()).spawn()?;
-    wait::until("the upgrade has begun", || mount.report().is_ok_and(|report| report["is_handing_over"] == true))?;
+    let mut first = process::command(&bins::path("dfsctl")?)
+        .args(["mount", "upgrade"])
+        .arg(mount.path())
+        .spawn()?;
+    wait::until("the upgrade has begun", || {
+        mount
+            .report()
+            .is_ok_and(|report| report["is_handing_over"] == true)
+    })?;
     let path = mount.path().to_str().context("text")?;
     // On a busy machine, dfsctl may not wait long enough for the answer.
     wait::until("a second one is refused", || {
@@ -471,15 +627,24 @@ fn an_upgrade_while_storage_is_away_is_refused_and_loses_nothing() -> Result<()>
     let mount = Background::start(&cluster, "m", "timeout=20s")?;
     let path = mount.join("written");
     // This program must not have the file open itself: every program that it starts would close a copy, and publish it.
-    let mut tee = process::command(Path::new("tee")).arg(&path).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut tee = process::command(Path::new("tee"))
+        .arg(&path)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
     let mut input = tee.stdin.take().context("a pipe")?;
     input.write_all(b"not synced")?;
-    wait::until("it is written", || fs::metadata(&path).is_ok_and(|written| written.len() == 10))?;
+    wait::until("it is written", || {
+        fs::metadata(&path).is_ok_and(|written| written.len() == 10)
+    })?;
     for node in 1..=3 {
         cluster.kill(&format!("storage-{node}"))?;
     }
     let refused = program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?])?;
-    ensure!(refused.code != 0 && refused.stderr.contains("cannot publish the files"), "{refused:?}");
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("cannot publish the files"),
+        "{refused:?}"
+    );
     cluster.start_all()?;
     cluster.wait_alive(3)?;
     input.write_all(b", but kept")?;
@@ -492,8 +657,18 @@ fn an_upgrade_while_storage_is_away_is_refused_and_loses_nothing() -> Result<()>
 
 #[test]
 fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<()> {
-    let said = ["cannot serve the mount", "to serve the mount", "talks to the kernel in a different way", DIED[0]];
-    let cluster = said.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words)).start()?;
+    let said = [
+        "cannot serve the mount",
+        "to serve the mount",
+        "talks to the kernel in a different way",
+        DIED[0],
+    ];
+    let cluster = said
+        .iter()
+        .fold(Cluster::builder(), |builder, words| {
+            builder.expect_log(words)
+        })
+        .start()?;
     let mount_dfs = bins::path("mount.dfs")?;
     let installed = cluster.dir().join("mount.dfs");
     fs::copy(&mount_dfs, &installed)?;
@@ -516,14 +691,23 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
     for (next, why) in [
         ("#!/bin/sh\nexit 3\n", "without a message"),
         (&wrapped("--unheard-of"), "unheard-of"),
-        (&wrapped("-o local_locks"), "talks to the kernel in a different way"),
+        (
+            &wrapped("-o local_locks"),
+            "talks to the kernel in a different way",
+        ),
         ("no program", "cannot start"),
     ] {
         let before = mount.server()?;
         install(next)?;
         let told = upgrade()?;
-        ensure!(told.code != 0 && told.stderr.contains(why) && told.stderr.contains("still served by"), "{told:?}");
-        ensure!(mount.server()? != before, "another process of the old program");
+        ensure!(
+            told.code != 0 && told.stderr.contains(why) && told.stderr.contains("still served by"),
+            "{told:?}"
+        );
+        ensure!(
+            mount.server()? != before,
+            "another process of the old program"
+        );
         let status = program::dfsctl(&["mount", "status", mount.path().to_str().context("text")?])?;
         ensure!(status.stdout.contains("cannot take over"), "{status:?}");
         written.write_all(b"and after ")?;
@@ -536,13 +720,19 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
     // A program that was installed after that is not needed to continue, neither after an upgrade nor after a crash.
     install("no program")?;
     let told = upgrade()?;
-    ensure!(told.code != 0 && told.stderr.contains("still served by"), "{told:?}");
+    ensure!(
+        told.code != 0 && told.stderr.contains("still served by"),
+        "{told:?}"
+    );
     files::close(written)?;
     let before = mount.kill_server()?;
     mount.until_served_by_another(before)?;
     let mut content = String::new();
     read.read_to_string(&mut content)?;
-    ensure!(content == "before and after and after and after and after ", "{content}");
+    ensure!(
+        content == "before and after and after and after and after ",
+        "{content}"
+    );
     let again = File::open(mount.join("locked"))?;
     ensure!(errno(flock(&again, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
     drop((read, locked, again));
@@ -551,13 +741,24 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
 }
 
 #[test]
-fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_more() -> Result<()> {
+fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_more() -> Result<()>
+{
     let said = ["cannot serve the mount", "to serve the mount", DIED[0]];
-    let cluster = said.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words)).start()?;
-    let (config, logs) = (cluster.dir().join("mount.toml"), cluster.dir().join("logs of the mount"));
+    let cluster = said
+        .iter()
+        .fold(Cluster::builder(), |builder, words| {
+            builder.expect_log(words)
+        })
+        .start()?;
+    let config = cluster.dir().join("mount.toml");
+    let logs = cluster.dir().join("logs of the mount");
     fs::write(&config, "cache = \"5\"")?;
     fs::create_dir(&logs)?;
-    let options = format!("config={},log_file={}", config.display(), logs.join("m").display());
+    let options = format!(
+        "config={},log_file={}",
+        config.display(),
+        logs.join("m").display()
+    );
     let mount = Background::start(&cluster, "m", &options)?;
     fs::write(&config, "no configuration")?;
     fs::remove_dir_all(&logs)?;
@@ -565,12 +766,19 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
     mount.until_served_by_another(before)?;
     files::write(&mount.join("f"), b"x")?;
     let report = mount.report()?;
-    ensure!(report["log_error"].as_str().is_some_and(|why| why.contains("logs of the mount")), "{report}");
+    ensure!(
+        report["log_error"]
+            .as_str()
+            .is_some_and(|why| why.contains("logs of the mount")),
+        "{report}"
+    );
     // An upgrade also takes the present configuration, or says why it cannot.
     let path = mount.path().to_str().context("text")?;
     let told = program::dfsctl(&["mount", "upgrade", path])?;
     ensure!(
-        told.code != 0 && told.stderr.contains("mount.toml") && told.stderr.contains("still served by"),
+        told.code != 0
+            && told.stderr.contains("mount.toml")
+            && told.stderr.contains("still served by"),
         "{told:?}"
     );
     fs::write(&config, "cache = \"7\"")?;
@@ -589,7 +797,11 @@ fn hold_connection(server: u32) -> Result<Vec<OwnedFd>> {
     for entry in fs::read_dir(format!("/proc/{server}/fd"))? {
         let path = entry?.path();
         if fs::read_link(&path).is_ok_and(|target| target == Path::new("/dev/fuse")) {
-            let number = path.file_name().and_then(|name| name.to_str()).context("a number")?.parse()?;
+            let number = path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .context("a number")?
+                .parse()?;
             held.push(pidfd_getfd(&process, number, PidfdGetfdFlags::empty())?);
         }
     }
@@ -615,8 +827,13 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
     fs::write(&installed, "#!/bin/sh\nkill -TERM $PPID\nexec sleep 60\n")?;
     fs::set_permissions(&installed, fs::Permissions::from_mode(0o755))?;
     let mut upgrade = process::command(&bins::path("dfsctl")?);
-    let mut upgrade = upgrade.args(["mount", "upgrade"]).arg(mount.path()).spawn()?;
-    let ended = wait::until("the supervisor ends", || !background::runs(mount.supervisor()));
+    let mut upgrade = upgrade
+        .args(["mount", "upgrade"])
+        .arg(mount.path())
+        .spawn()?;
+    let ended = wait::until("the supervisor ends", || {
+        !background::runs(mount.supervisor())
+    });
     upgrade.kill()?;
     upgrade.wait()?;
     let answered = wait::until("the waiting program gets an error", || asking.is_finished());
@@ -625,14 +842,19 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
     let error = asking.join().ok().flatten();
     ended?;
     answered?;
-    ensure!(matches!(error, Some(Errno::NOTCONN | Errno::CONNABORTED)), "{error:?}");
+    ensure!(
+        matches!(error, Some(Errno::NOTCONN | Errno::CONNABORTED)),
+        "{error:?}"
+    );
     ensure!(!dfs_tests::mount::is_mounted(mount.path()));
     cluster.finish([])
 }
 
 #[test]
 fn a_mount_is_taken_over_while_the_cluster_is_away() -> Result<()> {
-    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words));
+    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| {
+        builder.expect_log(words)
+    });
     let mut cluster = builder.faults().start()?;
     let mount = Background::start(&cluster, "m", "timeout=8s")?;
     files::write(&mount.join("f"), b"content")?;
@@ -643,7 +865,10 @@ fn a_mount_is_taken_over_while_the_cluster_is_away() -> Result<()> {
     // What `df` asks for is known, although nobody has asked before.
     ensure!(fs::metadata(mount.path())?.is_dir());
     ensure!(rustix::fs::statvfs(mount.path())?.f_blocks > 0);
-    ensure!(errno(fs::metadata(mount.join("g"))) == libc::EIO, "an error, in time");
+    ensure!(
+        errno(fs::metadata(mount.join("g"))) == libc::EIO,
+        "an error, in time"
+    );
     cluster.start("meta-1")?;
     wait::until("it works again", || fs::metadata(mount.join("f")).is_ok())?;
     let mut content = String::new();
@@ -666,7 +891,8 @@ fn a_mount_between_two_processes_is_not_reported_as_dead() -> Result<()> {
             wait::until_some("another process serves the mount", || {
                 let begun = Instant::now();
                 // On a busy machine, the next process may need longer than dfsctl waits for it.
-                Some(mount.server()).filter(|server| server.is_ok() || begun.elapsed() < DFSCTL_PATIENCE)
+                Some(mount.server())
+                    .filter(|server| server.is_ok() || begun.elapsed() < DFSCTL_PATIENCE)
             })
         });
         process::send(mount.supervisor(), libc::SIGCONT)?;
@@ -690,15 +916,22 @@ fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
     let second = Background::start(&cluster, "n", "")?;
     let server = second.server()?;
     process::send(second.supervisor(), libc::SIGTERM)?;
-    wait::until("both processes end", || !background::runs(server) && !background::runs(second.supervisor()))?;
+    wait::until("both processes end", || {
+        !background::runs(server) && !background::runs(second.supervisor())
+    })?;
     ensure!(!dfs_tests::mount::is_mounted(second.path()));
     cluster.finish([])
 }
 
 /// A cluster that allows the log messages about a process that dies at a crash point.
 fn cluster_that_dies() -> Result<Cluster> {
-    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| builder.expect_log(words));
-    builder.expect_log("crash point").expect_log("DFS_CRASH_POINT is set").start()
+    let builder = DIED.iter().fold(Cluster::builder(), |builder, words| {
+        builder.expect_log(words)
+    });
+    builder
+        .expect_log("crash point")
+        .expect_log("DFS_CRASH_POINT is set")
+        .start()
 }
 
 #[test]
@@ -707,11 +940,18 @@ fn a_process_dies_between_the_record_of_a_file_and_its_opening() -> Result<()> {
     let other = cluster.mount()?;
     files::write(&other.join("f"), &noise(1, 100_000))?;
     for round in 0..2 {
-        let mount = Background::start_to_die(&cluster, &format!("m{round}"), "", "handle-recorded")?;
+        let mount =
+            Background::start_to_die(&cluster, &format!("m{round}"), "", "handle-recorded")?;
         let before = mount.server()?;
         match round {
-            0 => ensure!(fs::read(mount.join("f"))? == noise(1, 100_000), "what may be done twice is done"),
-            _ => ensure!(errno(File::create_new(mount.join("g"))) == libc::EIO, "whether it was made is not known"),
+            0 => ensure!(
+                fs::read(mount.join("f"))? == noise(1, 100_000),
+                "what may be done twice is done"
+            ),
+            _ => ensure!(
+                errno(File::create_new(mount.join("g"))) == libc::EIO,
+                "whether it was made is not known"
+            ),
         }
         mount.until_served_by_another(before)?;
         files::write(&mount.join("g"), b"x")?;
@@ -730,7 +970,10 @@ fn a_process_dies_between_a_publication_and_its_record() -> Result<()> {
     let content = noise(1, 5_000_000);
     let mut file = File::create(mount.join("f"))?;
     file.write_all(&content)?;
-    ensure!(errno(files::close(file)) == libc::EIO, "an error too many, not one too few");
+    ensure!(
+        errno(files::close(file)) == libc::EIO,
+        "an error too many, not one too few"
+    );
     mount.until_served_by_another(before)?;
     ensure!(fs::read(mount.join("f"))? == content, "it is whole");
     mount.unmount()?;
@@ -744,12 +987,15 @@ fn a_process_dies_between_the_grant_of_a_lock_and_its_record() -> Result<()> {
     files::write(&other.join("f"), b"x")?;
     let mount = Background::start_to_die(&cluster, "m", "", "lock-granted")?;
     let before = mount.server()?;
-    let (held, wanted) = (File::open(mount.join("f"))?, File::open(other.join("f"))?);
+    let held = File::open(mount.join("f"))?;
+    let wanted = File::open(other.join("f"))?;
     flock(&held, libc::LOCK_EX)?;
     mount.until_served_by_another(before)?;
     ensure!(errno(flock(&wanted, libc::LOCK_EX | libc::LOCK_NB)) == libc::EWOULDBLOCK);
     drop(held);
-    wait::until("the lock is free", || flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok())?;
+    wait::until("the lock is free", || {
+        flock(&wanted, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+    })?;
     drop(wanted);
     mount.unmount()?;
     cluster.finish([other])

@@ -7,7 +7,17 @@ use dfs_tests::{Cluster, Mount, bins, files, tools, wait};
 
 /// Runs a bash script with the mount point as `$1`. The script ends at the first command that fails.
 fn bash(mount: &Mount, script: &str) -> Result<String> {
-    files::run("bash", &["-euo", "pipefail", "-c", script, "bash", &mount.path().display().to_string()])
+    files::run(
+        "bash",
+        &[
+            "-euo",
+            "pipefail",
+            "-c",
+            script,
+            "bash",
+            &mount.path().display().to_string(),
+        ],
+    )
 }
 
 /// A cluster with one mount; `None` if a program is missing.
@@ -24,7 +34,9 @@ fn start(programs: &[&str]) -> Result<Option<(Cluster, Mount)>> {
 
 #[test]
 fn archives_come_out_as_they_went_in() -> Result<()> {
-    let Some((cluster, mut mount)) = start(&["tar", "zip", "unzip", "gzip"])? else { return Ok(()) };
+    let Some((cluster, mut mount)) = start(&["tar", "zip", "unzip", "gzip"])? else {
+        return Ok(());
+    };
     // Sources of this project: some hundred files in several directories.
     let source = bins::repository().join("dfs-meta/src");
     files::sh("cp -a \"$1\" \"$2\"/src", &[&source, mount.path()])?;
@@ -52,7 +64,9 @@ fn archives_come_out_as_they_went_in() -> Result<()> {
 
 #[test]
 fn git_commits_clones_collects_and_checks() -> Result<()> {
-    let Some((cluster, mount)) = start(&["git"])? else { return Ok(()) };
+    let Some((cluster, mount)) = start(&["git"])? else {
+        return Ok(());
+    };
     let said = bash(
         &mount,
         r#"
@@ -78,7 +92,9 @@ fn git_commits_clones_collects_and_checks() -> Result<()> {
 
 #[test]
 fn a_project_is_built_once_and_then_what_changed() -> Result<()> {
-    let Some((cluster, mount)) = start(&["gcc", "make", "ar"])? else { return Ok(()) };
+    let Some((cluster, mount)) = start(&["gcc", "make", "ar"])? else {
+        return Ok(());
+    };
     let said = bash(
         &mount,
         r#"
@@ -102,7 +118,9 @@ fn a_project_is_built_once_and_then_what_changed() -> Result<()> {
 
 #[test]
 fn databases_hold_in_every_journal_mode() -> Result<()> {
-    let Some((cluster, mut mount)) = start(&["sqlite3"])? else { return Ok(()) };
+    let Some((cluster, mut mount)) = start(&["sqlite3"])? else {
+        return Ok(());
+    };
     for mode in ["delete", "truncate", "persist", "wal"] {
         let said = bash(
             &mount,
@@ -128,7 +146,10 @@ fn databases_hold_in_every_journal_mode() -> Result<()> {
         ensure!(said == format!("{mode}\nok\n1\n2\n"), "{mode}: {said}");
     }
     mount.remount()?;
-    let said = bash(&mount, "cd \"$1\"; for f in *.db; do sqlite3 $f 'pragma integrity_check'; done")?;
+    let said = bash(
+        &mount,
+        "cd \"$1\"; for f in *.db; do sqlite3 $f 'pragma integrity_check'; done",
+    )?;
     ensure!(said == "ok\nok\nok\nok\n", "{said}");
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
     cluster.finish([mount])
@@ -136,12 +157,23 @@ fn databases_hold_in_every_journal_mode() -> Result<()> {
 
 #[test]
 fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
-    let Some((mut cluster, one)) = start(&["sqlite3"])? else { return Ok(()) };
+    let Some((mut cluster, one)) = start(&["sqlite3"])? else {
+        return Ok(());
+    };
     let two = cluster.mount()?;
-    for (mode, synchronous) in [("delete", "full"), ("truncate", "normal"), ("persist", "off")] {
+    for (mode, synchronous) in [
+        ("delete", "full"),
+        ("truncate", "normal"),
+        ("persist", "off"),
+    ] {
         let name = format!("{mode}-{synchronous}.db");
-        bash(&one, &format!("sqlite3 \"$1/{name}\" 'pragma journal_mode={mode}; create table t(a, b)'"))?;
-        wait::within("the database is seen", wait::SEEN_WITHIN, || two.join(&name).exists())?;
+        bash(
+            &one,
+            &format!("sqlite3 \"$1/{name}\" 'pragma journal_mode={mode}; create table t(a, b)'"),
+        )?;
+        wait::within("the database is seen", wait::SEEN_WITHIN, || {
+            two.join(&name).exists()
+        })?;
         // One process on each mount that keeps the database open, and short ones beside it.
         let script = format!(
             r#"
@@ -164,7 +196,10 @@ fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
         .with_context(|| name.clone())?;
         for mount in [&one, &two] {
             let query = "pragma integrity_check; select count(*), count(distinct a), max(a) from t";
-            let said = bash(mount, &format!("sqlite3 -cmd '.timeout 60000' \"$1/{name}\" '{query}'"))?;
+            let said = bash(
+                mount,
+                &format!("sqlite3 -cmd '.timeout 60000' \"$1/{name}\" '{query}'"),
+            )?;
             ensure!(said == "ok\n30|30|29\n", "{name}: {said}");
         }
     }
@@ -173,7 +208,9 @@ fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
 
 #[test]
 fn editors_and_copiers_change_files_in_place() -> Result<()> {
-    let Some((cluster, mount)) = start(&["vim", "rsync", "sed", "dd"])? else { return Ok(()) };
+    let Some((cluster, mount)) = start(&["vim", "rsync", "sed", "dd"])? else {
+        return Ok(());
+    };
     let said = bash(
         &mount,
         r#"
@@ -200,13 +237,18 @@ fn editors_and_copiers_change_files_in_place() -> Result<()> {
         mv remote moved && mv moved/text /tmp/"dfs-tools-$$" && mv /tmp/"dfs-tools-$$" back && cmp back moved/text 2>/dev/null || test -s back
         "#,
     )?;
-    ensure!(said == "five\nseven\nnine\ntail\n1001\n0\nwhole\n", "{said}");
+    ensure!(
+        said == "five\nseven\nnine\ntail\n1001\n0\nwhole\n",
+        "{said}"
+    );
     cluster.finish([mount])
 }
 
 #[test]
 fn python_copies_maps_and_makes_temporary_files() -> Result<()> {
-    let Some((cluster, mount)) = start(&["python3"])? else { return Ok(()) };
+    let Some((cluster, mount)) = start(&["python3"])? else {
+        return Ok(());
+    };
     let said = bash(
         &mount,
         r#"

@@ -16,28 +16,39 @@ use serde_json::{Value, json};
 
 fn trash(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(&[&["trash"], args].concat())?;
-    ensure!(output.code == code, "trash {args:?}: want code {code}: {output:?}");
+    ensure!(
+        output.code == code,
+        "trash {args:?}: want code {code}: {output:?}"
+    );
     Ok(output)
 }
 
 /// Paths and reasons in the order of `trash list`.
 fn listed(cluster: &Cluster, args: &[&str]) -> Result<Vec<(String, String)>> {
     let output = trash(cluster, 0, &[&["list", "--json"], args].concat())?;
-    let entries: Vec<Value> = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+    let entries: Vec<Value> =
+        serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     let text = |entry: &Value, key: &str| entry[key].as_str().unwrap_or_default().to_owned();
-    Ok(entries.iter().map(|entry| (text(entry, "path"), text(entry, "reason"))).collect())
+    Ok(entries
+        .iter()
+        .map(|entry| (text(entry, "path"), text(entry, "reason")))
+        .collect())
 }
 
 fn held(cluster: &Cluster, what: &str) -> Result<u64> {
     let status = cluster.status()?;
-    status["space_held"][what]["bytes"].as_u64().with_context(|| format!("{}", status["space_held"]))
+    status["space_held"][what]["bytes"]
+        .as_u64()
+        .with_context(|| format!("{}", status["space_held"]))
 }
 
 /// Waits for an event of this kind and returns the newest.
 fn event(cluster: &Cluster, kind: &str) -> Result<Value> {
     wait::until_some(&format!("a {kind} in the log"), || {
         let output = cluster.dfsctl(&["events", "--json", "--kind", kind]).ok()?;
-        serde_json::from_str::<Vec<Value>>(&output.stdout).ok()?.pop()
+        serde_json::from_str::<Vec<Value>>(&output.stdout)
+            .ok()?
+            .pop()
     })
 }
 
@@ -46,7 +57,8 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
-    let (first, second) = (files::noise(1, CHUNK + 7), files::noise(2, 3 * CHUNK));
+    let first = files::noise(1, CHUNK + 7);
+    let second = files::noise(2, 3 * CHUNK);
     files::write(&mount.join("d/f"), &first)?;
     fs::set_permissions(mount.join("d/f"), fs::Permissions::from_mode(0o640))?;
     files::write(&mount.join("d/f"), &second)?;
@@ -55,7 +67,10 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
     let replaced = ("/d/f".to_owned(), "replaced".to_owned());
     let removed = ("/d/f".to_owned(), "removed".to_owned());
     ensure!(listed(&cluster, &[])? == [replaced.clone(), removed.clone()]);
-    ensure!(listed(&cluster, &["--prefix", "/d"])?.len() == 2 && listed(&cluster, &["--prefix", "/x"])?.is_empty());
+    ensure!(
+        listed(&cluster, &["--prefix", "/d"])?.len() == 2
+            && listed(&cluster, &["--prefix", "/x"])?.is_empty()
+    );
     ensure!(listed(&cluster, &["--since", "1h"])?.len() == 2);
     ensure!(held(&cluster, "trash")? == (4 * CHUNK + 7) as u64);
 
@@ -63,8 +78,12 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
-    let told: Value = serde_json::from_str(&trash(&cluster, 0, &["restore", "/d/f", "--json"])?.stdout)?;
-    ensure!(told["restored"][0]["path"] == "/d/f" && told["left"] == json!([]), "{told}");
+    let told: Value =
+        serde_json::from_str(&trash(&cluster, 0, &["restore", "/d/f", "--json"])?.stdout)?;
+    ensure!(
+        told["restored"][0]["path"] == "/d/f" && told["left"] == json!([]),
+        "{told}"
+    );
     ensure!(fs::read(mount.join("d/f"))? == second);
     ensure!(fs::metadata(mount.join("d/f"))?.permissions().mode() & 0o7777 == 0o640);
 
@@ -107,8 +126,13 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     for name in ["a/1", "a/b/2", "a/b/c/3"] {
         ensure!(fs::read(mount.join(name))? == name.as_bytes(), "{name}");
     }
-    let access = |name: &str| fs::metadata(mount.join(name)).map(|meta| (meta.uid(), meta.mode() & 0o777));
-    ensure!(access("a/b/c")? == (user, 0o700) && access("a/b")? == (0, 0o755), "{:?}", access("a/b/c"));
+    let access =
+        |name: &str| fs::metadata(mount.join(name)).map(|meta| (meta.uid(), meta.mode() & 0o777));
+    ensure!(
+        access("a/b/c")? == (user, 0o700) && access("a/b")? == (0, 0o755),
+        "{:?}",
+        access("a/b/c")
+    );
     ensure!(listed(&cluster, &[])? == [("/a-other".to_owned(), "removed".to_owned())]);
 
     // Many files are restored at a time, so that the last ones do not leave the trash before their turn. The leader puts
@@ -119,7 +143,9 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     let written = || -> Result<u64> {
         let status = cluster.dfsctl(&["meta", "status", "--json"])?;
         let status: Value = serde_json::from_str(&status.stdout)?;
-        status[0]["last_log_index"].as_u64().with_context(|| format!("{status}"))
+        status[0]["last_log_index"]
+            .as_u64()
+            .with_context(|| format!("{status}"))
     };
     let before = written()?;
     trash(&cluster, 0, &["restore", "--recursive", "/many"])?;
@@ -142,7 +168,10 @@ fn what_cannot_be_restored_does_not_keep_the_rest_away() -> Result<()> {
     files::write(&mount.join("d/c"), b"c")?;
     fs::remove_dir_all(mount.join("d"))?;
     let restored = trash(&cluster, 1, &["restore", "-r", "-p", "/d"])?;
-    ensure!(restored.stdout.contains("2 files") && restored.stderr.contains("/d/a/b"), "{restored:?}");
+    ensure!(
+        restored.stdout.contains("2 files") && restored.stderr.contains("/d/a/b"),
+        "{restored:?}"
+    );
     ensure!(fs::read(mount.join("d/a"))? == b"a" && fs::read(mount.join("d/c"))? == b"c");
     cluster.finish([mount])
 }
@@ -156,11 +185,20 @@ fn who_restores_a_file_that_is_still_written_learns_when_it_comes() -> Result<()
     file.sync_all()?;
     fs::remove_file(mount.join("f"))?;
     let refused = trash(&cluster, 3, &["restore", "/f"])?;
-    ensure!(refused.stderr.contains("when the program closes it"), "{refused:?}");
+    ensure!(
+        refused.stderr.contains("when the program closes it"),
+        "{refused:?}"
+    );
     files::close(file)?;
-    let restore = || cluster.dfsctl(&["trash", "restore", "/f"]).is_ok_and(|output| output.code == 0);
+    let restore = || {
+        cluster
+            .dfsctl(&["trash", "restore", "/f"])
+            .is_ok_and(|output| output.code == 0)
+    };
     wait::until("its content is in the trash", restore)?;
-    wait::within("it is back", wait::SEEN_WITHIN, || fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text"))?;
+    wait::within("it is back", wait::SEEN_WITHIN, || {
+        fs::read(mount.join("f")).is_ok_and(|seen| seen == b"text")
+    })?;
     cluster.finish([mount])
 }
 
@@ -176,11 +214,19 @@ fn overwritten_content_is_found_by_each_name_of_its_file() -> Result<()> {
     files::write(&mount.join("work/f"), b"x")?;
     for name in ["/golden/f", "/work/f"] {
         let output = cluster.dfsctl(&["explain", "--json", name])?;
-        let explained: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
-        ensure!(explained["earlier"].as_array().is_some_and(|earlier| earlier.len() == 1), "{name}: {explained}");
+        let explained: Value =
+            serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+        ensure!(
+            explained["earlier"]
+                .as_array()
+                .is_some_and(|earlier| earlier.len() == 1),
+            "{name}: {explained}"
+        );
     }
     trash(&cluster, 0, &["restore", "/work/f", "--to", "/back"])?;
-    wait::within("it is back", wait::SEEN_WITHIN, || fs::read(mount.join("back")).is_ok_and(|seen| seen == b"golden"))?;
+    wait::within("it is back", wait::SEEN_WITHIN, || {
+        fs::read(mount.join("back")).is_ok_and(|seen| seen == b"golden")
+    })?;
     cluster.finish([mount])
 }
 
@@ -196,16 +242,23 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
     ensure!(refused.stderr.contains("1 version"), "{refused:?}");
     let unset = trash(&cluster, 2, &["empty", "", "--yes"])?;
     ensure!(unset.stderr.contains("the path is empty"), "{unset:?}");
-    let told: Value = serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
+    let told: Value =
+        serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
     ensure!(told == json!({ "versions": 1, "bytes": CHUNK }), "{told}");
     ensure!(listed(&cluster, &[])?.len() == 2);
     trash(&cluster, 0, &["empty", "--older", "1h", "--yes"])?;
     ensure!(listed(&cluster, &[])?.len() == 2, "nothing is that old");
     let emptied = event(&cluster, "trash-emptied")?;
-    ensure!(emptied["fields"]["versions"] == 1 && emptied["fields"]["bytes"] == CHUNK, "{emptied}");
+    ensure!(
+        emptied["fields"]["versions"] == 1 && emptied["fields"]["bytes"] == CHUNK,
+        "{emptied}"
+    );
     trash(&cluster, 0, &["retention", "1s", "--yes"])?;
     let changed = event(&cluster, "setting-changed")?;
-    ensure!(changed["fields"]["name"] == "trash-retention-ms" && changed["fields"]["to"] == "1000", "{changed}");
+    ensure!(
+        changed["fields"]["name"] == "trash-retention-ms" && changed["fields"]["to"] == "1000",
+        "{changed}"
+    );
     let is_empty = || listed(&cluster, &[]).is_ok_and(|list| list.is_empty());
     wait::until("what was kept long enough is given up", is_empty)?;
     let is_free = || {
@@ -240,6 +293,9 @@ fn a_full_cluster_gives_up_its_oldest_trash_instead_of_refusing_writes() -> Resu
     ensure!(!left.is_empty() && left.len() < 6, "{left:?}");
     ensure!(event(&cluster, "trash-freed-early")?["severity"] == "warning");
     trash(&cluster, 0, &["restore", "/f"])?;
-    ensure!(fs::read(mount.join("f"))? == files::noise(5, 6 * CHUNK), "the newest is the one that is left");
+    ensure!(
+        fs::read(mount.join("f"))? == files::noise(5, 6 * CHUNK),
+        "the newest is the one that is left"
+    );
     cluster.finish([mount])
 }

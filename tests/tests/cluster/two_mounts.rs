@@ -20,14 +20,23 @@ use dfs_tests::{
 #[test]
 fn a_file_appears_when_it_is_closed() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (writer, reader) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
     let mut file = File::create(writer.join("f"))?;
     file.write_all(&files::noise(1, 2 * CHUNK))?;
-    ensure!(fs::metadata(writer.join("f"))?.len() == 2 * CHUNK as u64, "the creating mount sees it at once");
-    ensure!(fs::metadata(reader.join("f")).is_err(), "others do not see what is not published");
+    ensure!(
+        fs::metadata(writer.join("f"))?.len() == 2 * CHUNK as u64,
+        "the creating mount sees it at once"
+    );
+    ensure!(
+        fs::metadata(reader.join("f")).is_err(),
+        "others do not see what is not published"
+    );
     ensure!(files::names(reader.path())?.is_empty());
     files::close(file)?;
-    wait::within("published file is visible", wait::SEEN_WITHIN, || fs::metadata(reader.join("f")).is_ok())?;
+    wait::within("published file is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(reader.join("f")).is_ok()
+    })?;
     ensure!(fs::read(reader.join("f"))? == files::noise(1, 2 * CHUNK));
     cluster.finish([writer, reader])
 }
@@ -35,9 +44,12 @@ fn a_file_appears_when_it_is_closed() -> Result<()> {
 #[test]
 fn a_replaced_name_is_never_missing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (writer, reader) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
     files::write(&writer.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || fs::metadata(reader.join("f")).is_ok())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(reader.join("f")).is_ok()
+    })?;
     for round in 0..60 {
         // Replaces the file as an editor does.
         fs::read(reader.join("f"))?;
@@ -53,11 +65,14 @@ fn a_replaced_name_is_never_missing() -> Result<()> {
 #[test]
 fn a_directory_with_an_unpublished_file_is_not_removed() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (writer, other) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let other = cluster.mount()?;
     fs::create_dir(writer.join("d"))?;
     let mut file = File::create(writer.join("d/new"))?;
     file.write_all(b"x")?;
-    wait::within("the directory is visible", wait::SEEN_WITHIN, || fs::metadata(other.join("d")).is_ok())?;
+    wait::within("the directory is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(other.join("d")).is_ok()
+    })?;
     let errno = files::errno(fs::remove_dir(other.join("d")));
     ensure!(errno == libc::ENOTEMPTY, "errno {errno}");
     files::close(file)?;
@@ -68,7 +83,8 @@ fn a_directory_with_an_unpublished_file_is_not_removed() -> Result<()> {
 #[test]
 fn a_reader_sees_the_old_version_or_the_new_one() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (writer, reader) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
     // Version n consists of n % 3 + 1 chunks filled with the byte n, so that any mixture is detected.
     let version = |n: u8| vec![n; (usize::from(n) % 3 + 1) * CHUNK];
     files::write(&writer.join("f"), &version(0))?;
@@ -84,7 +100,11 @@ fn a_reader_sees_the_old_version_or_the_new_one() -> Result<()> {
         while !done.load(Ordering::Relaxed) {
             let seen = fs::read(reader.join("f"))?;
             let n = *seen.first().unwrap_or(&255);
-            ensure!(seen == version(n), "{} bytes that begin with {n} are no version", seen.len());
+            ensure!(
+                seen == version(n),
+                "{} bytes that begin with {n} are no version",
+                seen.len()
+            );
             ensure!(n >= last, "version {n} after version {last}");
             last = n;
         }
@@ -100,13 +120,16 @@ fn a_reader_sees_the_old_version_or_the_new_one() -> Result<()> {
 #[test]
 fn changes_of_the_tree_are_seen() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, two) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let two = cluster.mount()?;
     fs::create_dir(one.join("d"))?;
     wait::within("mkdir", wait::SEEN_WITHIN, || two.join("d").is_dir())?;
     files::write(&two.join("d/f"), b"x")?;
     wait::within("create", wait::SEEN_WITHIN, || one.join("d/f").is_file())?;
     fs::rename(one.join("d/f"), one.join("d/g"))?;
-    wait::within("rename", wait::SEEN_WITHIN, || two.join("d/g").is_file() && !two.join("d/f").exists())?;
+    wait::within("rename", wait::SEEN_WITHIN, || {
+        two.join("d/g").is_file() && !two.join("d/f").exists()
+    })?;
     fs::remove_file(two.join("d/g"))?;
     wait::within("unlink", wait::SEEN_WITHIN, || !one.join("d/g").exists())?;
     fs::remove_dir(one.join("d"))?;
@@ -117,15 +140,23 @@ fn changes_of_the_tree_are_seen() -> Result<()> {
 #[test]
 fn what_was_closed_is_read_by_the_next_open() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     files::write(&one.join("f"), b"0")?;
     wait::within("the file", wait::SEEN_WITHIN, || other.join("f").exists())?;
     for round in 1..100 {
-        let (writer, reader) = if round % 2 == 0 { (&one, &other) } else { (&other, &one) };
+        let (writer, reader) = if round % 2 == 0 {
+            (&one, &other)
+        } else {
+            (&other, &one)
+        };
         let text = "x".repeat(round);
         files::write(&writer.join("f"), text.as_bytes())?;
         // The new content must be visible immediately, even if the kernel has cached another size.
-        ensure!(fs::read_to_string(reader.join("f"))? == text, "round {round}");
+        ensure!(
+            fs::read_to_string(reader.join("f"))? == text,
+            "round {round}"
+        );
     }
     cluster.finish([one, other])
 }
@@ -133,9 +164,13 @@ fn what_was_closed_is_read_by_the_next_open() -> Result<()> {
 #[test]
 fn who_opens_for_writing_goes_on_from_what_was_closed_elsewhere() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (here, there) = (cluster.mount()?, cluster.mount()?);
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
     let update = |mount: &Mount, record: &str| -> Result<()> {
-        let mut file = File::options().read(true).write(true).open(mount.join("f"))?;
+        let mut file = File::options()
+            .read(true)
+            .write(true)
+            .open(mount.join("f"))?;
         let mut all = String::new();
         file.read_to_string(&mut all)?;
         all.push_str(record);
@@ -143,19 +178,31 @@ fn who_opens_for_writing_goes_on_from_what_was_closed_elsewhere() -> Result<()> 
         Ok(files::close(file)?)
     };
     files::write(&here.join("f"), b"0")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || fs::metadata(there.join("f")).is_ok())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(there.join("f")).is_ok()
+    })?;
     // The file stays open on this mount, by a program that has read it and by one that has written it.
-    let mut reader = File::options().read(true).write(true).open(here.join("f"))?;
+    let mut reader = File::options()
+        .read(true)
+        .write(true)
+        .open(here.join("f"))?;
     let mut first = String::new();
     reader.read_to_string(&mut first)?;
     update(&there, "1")?;
     update(&here, "2")?;
-    let writer = File::options().read(true).write(true).open(here.join("f"))?;
+    let writer = File::options()
+        .read(true)
+        .write(true)
+        .open(here.join("f"))?;
     writer.write_all_at(b"0", 0)?;
     writer.sync_all()?;
     update(&there, "3")?;
     update(&here, "4")?;
-    ensure!(first == "0" && fs::read(there.join("f"))? == b"01234", "{:?}", fs::read_to_string(there.join("f")));
+    ensure!(
+        first == "0" && fs::read(there.join("f"))? == b"01234",
+        "{:?}",
+        fs::read_to_string(there.join("f"))
+    );
     files::close(writer)?;
     files::close(reader)?;
     ensure!(fs::read(here.join("f"))? == b"01234");
@@ -164,9 +211,17 @@ fn who_opens_for_writing_goes_on_from_what_was_closed_elsewhere() -> Result<()> 
 
 #[test]
 fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
-    let mut cluster = Cluster::builder().expect_log("another mount has published the file").start()?;
-    let (here, there) = (cluster.mount()?, cluster.mount()?);
-    let both = || File::options().read(true).write(true).open(here.join("log"));
+    let mut cluster = Cluster::builder()
+        .expect_log("another mount has published the file")
+        .start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    let both = || {
+        File::options()
+            .read(true)
+            .write(true)
+            .open(here.join("log"))
+    };
     let append = |mount: &Mount, line: &str| -> Result<()> {
         let mut log = File::options().append(true).open(mount.join("log"))?;
         log.write_all(line.as_bytes())?;
@@ -179,9 +234,12 @@ fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
         Ok(all)
     };
     files::write(&here.join("log"), b"a\n")?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || fs::metadata(there.join("log")).is_ok())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(there.join("log")).is_ok()
+    })?;
     // One program has written, synced and read the file, another one has only read it.
-    let (daemon, reader) = (both()?, both()?);
+    let daemon = both()?;
+    let reader = both()?;
     daemon.write_all_at(b"A", 0)?;
     daemon.sync_all()?;
     ensure!(read(&daemon)? == "A\n" && read(&reader)? == "A\n");
@@ -190,7 +248,10 @@ fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
     ensure!(fs::read_to_string(there.join("log"))? == "A\nb\nc\n");
     for file in [daemon, reader] {
         ensure!(files::errno(file.write_all_at(b"x", 0)) == libc::ESTALE);
-        ensure!(files::errno(file.sync_all()) == libc::ESTALE, "the next sync tells it too");
+        ensure!(
+            files::errno(file.sync_all()) == libc::ESTALE,
+            "the next sync tells it too"
+        );
         ensure!(read(&file)? == "A\nb\nc\n");
         file.write_all_at(b"A", 0)?;
         files::close(file)?;
@@ -202,11 +263,14 @@ fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
 #[test]
 fn what_is_written_to_a_file_that_was_renamed_elsewhere_is_published() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (here, there) = (cluster.mount()?, cluster.mount()?);
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
     let log = File::create(here.join("log"))?;
     log.write_all_at(b"one", 0)?;
     log.sync_all()?;
-    wait::within("the file is visible", wait::SEEN_WITHIN, || fs::metadata(there.join("log")).is_ok())?;
+    wait::within("the file is visible", wait::SEEN_WITHIN, || {
+        fs::metadata(there.join("log")).is_ok()
+    })?;
     // Another host rotates the log, and then a new file gets the old name on this mount.
     fs::rename(there.join("log"), there.join("log.1"))?;
     files::write(&here.join("new"), b"new")?;
@@ -222,7 +286,8 @@ fn what_is_written_to_a_file_that_was_renamed_elsewhere_is_published() -> Result
 #[test]
 fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     // Longer than a chunk, so that the file already has complete chunks and a partial one.
     let mut lines: String = (0..400_000).map(|n| format!("line {n:010}\n")).collect();
     files::write(&one.join("log"), lines.as_bytes())?;
@@ -231,20 +296,30 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
     for (mount, out) in [(&one, "one"), (&other, "other")] {
         let out = cluster.scratch()?.join(out);
         let mut tail = Command::new("tail");
-        tail.args(["-c", "+1", "-s", "0.1", "-f"]).arg(mount.join("log")).stdout(File::create(&out)?);
+        tail.args(["-c", "+1", "-s", "0.1", "-f"])
+            .arg(mount.join("log"))
+            .stdout(File::create(&out)?);
         tails.push((tail.spawn()?, out));
     }
     let outcome = (0..10).try_for_each(|round| {
         // Alternates between a small amount and more than the kernel reads at once.
         let more = format!("round {round}\n").repeat(if round % 2 == 0 { 1 } else { 50_000 });
         let writer = if round % 3 == 0 { &other } else { &one };
-        File::options().append(true).open(writer.join("log"))?.write_all(more.as_bytes())?;
+        File::options()
+            .append(true)
+            .open(writer.join("log"))?
+            .write_all(more.as_bytes())?;
         lines.push_str(&more);
         tails.iter().try_for_each(|(_, out)| {
             let length = lines.len() as u64;
-            wait::until("tail tells it", || fs::metadata(out).is_ok_and(|meta| meta.len() >= length))?;
+            wait::until("tail tells it", || {
+                fs::metadata(out).is_ok_and(|meta| meta.len() >= length)
+            })?;
             let told = fs::read(out)?;
-            let first = told.iter().zip(lines.as_bytes()).position(|(told, line)| told != line);
+            let first = told
+                .iter()
+                .zip(lines.as_bytes())
+                .position(|(told, line)| told != line);
             ensure!(
                 told == lines.as_bytes(),
                 "round {round}: {} bytes of {length}, wrong from {first:?} on, {:?}",
@@ -265,7 +340,8 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
 #[test]
 fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     // In the first round, the writer closes the file after each piece. In the second, it keeps the file open and syncs
     // occasionally.
     for is_kept_open in [false, true] {
@@ -274,13 +350,24 @@ fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
         files::write(&one.join(&name), &content[..1000])?;
         wait::within("the file", wait::SEEN_WITHIN, || other.join(&name).exists())?;
         let read = |mount: &Mount| -> Result<()> {
-            let (mut file, mut at, mut buffer) = (File::open(mount.join(&name))?, 0, vec![0; 100_000]);
+            let mut file = File::open(mount.join(&name))?;
+            let mut at = 0;
+            let mut buffer = vec![0; 100_000];
             while at < content.len() {
-                let more =
-                    || file.read(&mut buffer).map_or_else(|error| Some(Err(error)), |n| (n > 0).then_some(Ok(n)));
+                let more = || {
+                    file.read(&mut buffer)
+                        .map_or_else(|error| Some(Err(error)), |n| (n > 0).then_some(Ok(n)))
+                };
                 let read = wait::until_some("more to read", more)??;
-                let wrong = buffer[..read].iter().zip(&content[at..]).position(|(read, written)| read != written);
-                ensure!(wrong.is_none(), "{wrong:?} of {read} bytes read from {at}: {:?}", wrong.map(|at| buffer[at]));
+                let wrong = buffer[..read]
+                    .iter()
+                    .zip(&content[at..])
+                    .position(|(read, written)| read != written);
+                ensure!(
+                    wrong.is_none(),
+                    "{wrong:?} of {read} bytes read from {at}: {:?}",
+                    wrong.map(|at| buffer[at])
+                );
                 at += read;
             }
             Ok(())
@@ -288,9 +375,11 @@ fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
         thread::scope(|scope| {
             let readers = [&one, &one, &other].map(|mount| scope.spawn(|| read(mount)));
             let append = || File::options().append(true).open(one.join(&name));
-            let (mut kept, mut at) = (append()?, 1000);
+            let mut kept = append()?;
+            let mut at = 1000;
             for round in 0_usize.. {
-                let piece = &content[at..(at + [7, 300, 5000, 60_000][round % 4]).min(content.len())];
+                let piece =
+                    &content[at..(at + [7, 300, 5000, 60_000][round % 4]).min(content.len())];
                 if is_kept_open {
                     kept.write_all(piece)?;
                     if round % 16 == 0 {
@@ -305,7 +394,9 @@ fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
                 }
             }
             files::close(kept)?;
-            readers.into_iter().try_for_each(|reader| reader.join().expect("a reader panicked"))
+            readers
+                .into_iter()
+                .try_for_each(|reader| reader.join().expect("a reader panicked"))
         })?;
     }
     cluster.finish([one, other])
@@ -314,9 +405,11 @@ fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
 #[test]
 fn the_last_of_two_writers_wins_whole() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, two) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let two = cluster.mount()?;
     files::write(&one.join("f"), b"begin")?;
-    let (a, b) = (files::noise(1, 2 * CHUNK), files::noise(2, CHUNK + 50));
+    let a = files::noise(1, 2 * CHUNK);
+    let b = files::noise(2, CHUNK + 50);
     let mut first = File::create(one.join("f"))?;
     let mut second = File::create(two.join("f"))?;
     first.write_all(&a)?;
@@ -330,7 +423,8 @@ fn the_last_of_two_writers_wins_whole() -> Result<()> {
     }
     // The same applies to appends, with or without a sync.
     let append = |mount: &Path| File::options().append(true).open(mount.join("f"));
-    let (mut first, mut second) = (append(one.path())?, append(two.path())?);
+    let mut first = append(one.path())?;
+    let mut second = append(two.path())?;
     first.write_all(b"first")?;
     second.write_all(b"second")?;
     second.sync_all()?;
@@ -348,24 +442,37 @@ fn the_last_of_two_writers_wins_whole() -> Result<()> {
 #[test]
 fn an_empty_new_file_does_not_replace_what_another_mount_has_published() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     // Like `job 2>>errors.log` on two machines, one of which has nothing to report.
-    let silent = File::options().create(true).append(true).open(one.join("errors.log"))?;
+    let silent = File::options()
+        .create(true)
+        .append(true)
+        .open(one.join("errors.log"))?;
     files::write(&other.join("errors.log"), b"disk full")?;
     files::close(silent)?;
     let all_read = |want: &[u8]| {
-        [&one, &other].iter().all(|mount| fs::read(mount.join("errors.log")).is_ok_and(|seen| seen == want))
+        [&one, &other]
+            .iter()
+            .all(|mount| fs::read(mount.join("errors.log")).is_ok_and(|seen| seen == want))
     };
-    wait::within("the errors are there", wait::SEEN_WITHIN, || all_read(b"disk full"))?;
+    wait::within("the errors are there", wait::SEEN_WITHIN, || {
+        all_read(b"disk full")
+    })?;
     files::write(&one.join("errors.log"), b"")?;
-    wait::within("whoever empties the file does so", wait::SEEN_WITHIN, || all_read(b""))?;
+    wait::within(
+        "whoever empties the file does so",
+        wait::SEEN_WITHIN,
+        || all_read(b""),
+    )?;
     cluster.finish([one, other])
 }
 
 #[test]
 fn what_is_moved_to_a_name_stays_when_a_file_begun_there_before_is_closed() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (one, other) = (cluster.mount()?, cluster.mount()?);
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
     let mut copy = File::create(one.join("x"))?;
     copy.write_all(b"copied")?;
     files::write(&other.join("y"), b"moved")?;
@@ -386,28 +493,45 @@ fn what_is_moved_to_a_name_stays_when_a_file_begun_there_before_is_closed() -> R
 
 #[test]
 fn a_crashed_mount_leaves_nothing_half_visible() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--session-lease", "10s").meta_flag("--gc-grace", "1s").start()?;
-    let (mut dying, other) = (cluster.mount()?, cluster.mount()?);
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "10s")
+        .meta_flag("--gc-grace", "1s")
+        .start()?;
+    let mut dying = cluster.mount()?;
+    let other = cluster.mount()?;
     let mut file = File::create(dying.join("half"))?;
     file.write_all(&files::noise(1, 3 * CHUNK))?;
     dying.kill()?;
     drop(file);
     ensure!(fs::metadata(other.join("half")).is_err());
     // The name becomes free when the session has ended.
-    wait::until("the reservation ends", || File::create_new(other.join("half")).is_ok())?;
-    wait::until("the orphaned session ends", || cluster.status().is_ok_and(|status| status["healthy"] == true))?;
+    wait::until("the reservation ends", || {
+        File::create_new(other.join("half")).is_ok()
+    })?;
+    wait::until("the orphaned session ends", || {
+        cluster
+            .status()
+            .is_ok_and(|status| status["healthy"] == true)
+    })?;
     cluster.finish([other])
 }
 
 #[test]
 fn a_file_that_is_open_and_synced_is_written_on_when_the_mount_was_away_for_long() -> Result<()> {
-    let mut cluster = Cluster::builder().meta_flag("--session-lease", "2s").faults().start()?;
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "2s")
+        .faults()
+        .start()?;
     let mount = cluster.mount()?;
     // Another process opens the file, because this one starts programs: their execve closes inherited descriptors and
     // would wait for the mount.
     let script = "exec 3>log; printf one >&3; sync log; echo synced; read -r go; printf two >&3";
     let mut writer = Command::new("sh");
-    writer.args(["-c", script]).current_dir(mount.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    writer
+        .args(["-c", script])
+        .current_dir(mount.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut writer = writer.spawn()?;
     let mut said = String::new();
     BufReader::new(writer.stdout.take().context("a pipe")?).read_line(&mut said)?;
@@ -426,16 +550,26 @@ fn a_file_that_is_open_and_synced_is_written_on_when_the_mount_was_away_for_long
 #[test]
 fn who_works_in_a_directory_that_another_mount_made_has_a_path_to_it() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (maker, worker) = (cluster.mount()?, cluster.mount()?);
+    let maker = cluster.mount()?;
+    let worker = cluster.mount()?;
     for round in 0..5 {
         let name = format!("d{round}");
         fs::create_dir(maker.join(&name))?;
         let dir = worker.join(&name);
-        wait::within("the directory is visible", wait::SEEN_WITHIN, || fs::metadata(&dir).is_ok())?;
+        wait::within("the directory is visible", wait::SEEN_WITHIN, || {
+            fs::metadata(&dir).is_ok()
+        })?;
         // Changes by other mounts are announced a moment later. Then a name that is already in use is looked up again.
         let script = "for _ in $(seq 20); do /bin/pwd || exit 1; sleep 0.05; done";
-        let told = Command::new("sh").args(["-c", script]).current_dir(&dir).output()?;
-        ensure!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
+        let told = Command::new("sh")
+            .args(["-c", script])
+            .current_dir(&dir)
+            .output()?;
+        ensure!(
+            told.status.success(),
+            "{}",
+            String::from_utf8_lossy(&told.stderr)
+        );
     }
     cluster.finish([maker, worker])
 }

@@ -14,27 +14,53 @@ fn c(bytes: &[u8]) -> CString {
 }
 
 fn set(path: &Path, name: &str, value: &[u8], flags: i32) -> io::Result<()> {
-    let (path, name) = (c(path.as_os_str().as_bytes()), c(name.as_bytes()));
+    let path = c(path.as_os_str().as_bytes());
+    let name = c(name.as_bytes());
     // SAFETY: both strings are NUL-terminated, and the value has the given length.
-    let done = unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), flags) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let done = unsafe {
+        libc::lsetxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_ptr().cast(),
+            value.len(),
+            flags,
+        )
+    };
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 fn get(path: &Path, name: &str) -> io::Result<Vec<u8>> {
-    let (path, name) = (c(path.as_os_str().as_bytes()), c(name.as_bytes()));
+    let path = c(path.as_os_str().as_bytes());
+    let name = c(name.as_bytes());
     let mut value = vec![0u8; 70_000];
     // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
-    let length = unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+    let length = unsafe {
+        libc::lgetxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
+    };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
     value.truncate(length);
     Ok(value)
 }
 
 fn remove(path: &Path, name: &str) -> io::Result<()> {
-    let (path, name) = (c(path.as_os_str().as_bytes()), c(name.as_bytes()));
+    let path = c(path.as_os_str().as_bytes());
+    let name = c(name.as_bytes());
     // SAFETY: both strings are NUL-terminated.
     let done = unsafe { libc::lremovexattr(path.as_ptr(), name.as_ptr()) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 fn list(path: &Path) -> io::Result<Vec<String>> {
@@ -43,8 +69,12 @@ fn list(path: &Path) -> io::Result<Vec<String>> {
     // SAFETY: the string is NUL-terminated, and the buffer has the given length.
     let length = unsafe { libc::llistxattr(path.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
-    let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    Ok(names.map(|name| String::from_utf8_lossy(name).into_owned()).collect())
+    let names = names[..length]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty());
+    Ok(names
+        .map(|name| String::from_utf8_lossy(name).into_owned())
+        .collect())
 }
 
 #[test]
@@ -63,7 +93,10 @@ fn user_attributes() -> Result<()> {
     ensure!(get(&path, "user.binary")? == [0, 1, 255]);
     ensure!(files::errno(get(&path, "user.none")) == libc::ENODATA);
     let names = list(&path)?;
-    ensure!(names.contains(&"user.colour".into()) && names.contains(&"user.binary".into()), "{names:?}");
+    ensure!(
+        names.contains(&"user.colour".into()) && names.contains(&"user.binary".into()),
+        "{names:?}"
+    );
     remove(&path, "user.colour")?;
     ensure!(files::errno(remove(&path, "user.colour")) == libc::ENODATA);
     ensure!(files::errno(get(&path, "user.colour")) == libc::ENODATA);
@@ -103,7 +136,10 @@ fn where_the_replicas_are() -> Result<()> {
 #[test]
 fn trusted_and_security_attributes() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    std::fs::set_permissions(
+        cluster.dir(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o755),
+    )?;
     let mut mount = cluster.mount()?;
     let path = mount.join("f");
     files::write(&path, b"x")?;
@@ -132,7 +168,12 @@ fn trusted_and_security_attributes() -> Result<()> {
     remove(&path, "trusted.a")?;
     ensure!(files::errno(get(&path, "trusted.a")) == libc::ENODATA);
     // Limits of the kernel.
-    set(&path, &format!("user.{}", "n".repeat(250)), &[7; 64 << 10], 0)?;
+    set(
+        &path,
+        &format!("user.{}", "n".repeat(250)),
+        &[7; 64 << 10],
+        0,
+    )?;
     ensure!(files::errno(set(&path, "user.b", &vec![7; (64 << 10) + 1], 0)) == libc::E2BIG);
     cluster.finish([mount])
 }
@@ -140,7 +181,8 @@ fn trusted_and_security_attributes() -> Result<()> {
 #[test]
 fn attributes_of_a_file_that_another_mount_has_just_replaced() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let (writer, other) = (cluster.mount()?, cluster.mount()?);
+    let writer = cluster.mount()?;
+    let other = cluster.mount()?;
     let path = other.join("f");
     let replace = || -> Result<()> {
         files::write(&writer.join("f~"), b"x")?;

@@ -56,16 +56,30 @@ impl Order {
         let nth = usize::try_from(index.checked_sub(self.first)?).ok()?;
         let mut names = self.names();
         // The end, where most listings continue, is found without a search.
-        if index == self.end { names.next_back() } else { names.nth(nth) }
+        if index == self.end {
+            names.next_back()
+        } else {
+            names.nth(nth)
+        }
     }
 
     /// Replaces everything from entry `index` on, which follows the name `after`, by `entries`.
     pub(super) fn go_on(&mut self, index: u64, after: &[u8], entries: &[DirEntry]) {
         if self.text.len() > ORDER_BYTES_MAX || index < self.first {
-            *self = Self { first: index, end: index, text: after.to_vec() };
+            *self = Self {
+                first: index,
+                end: index,
+                text: after.to_vec(),
+            };
         } else if index < self.end {
-            let kept = usize::try_from(index - self.first).expect("fewer than the bytes of the text");
-            let length = self.names().take(kept + 1).map(|name| name.len() + 1).sum::<usize>() - 1;
+            let kept =
+                usize::try_from(index - self.first).expect("fewer than the bytes of the text");
+            let length = self
+                .names()
+                .take(kept + 1)
+                .map(|name| name.len() + 1)
+                .sum::<usize>()
+                - 1;
             self.text.truncate(length);
             self.end = index;
         }
@@ -90,7 +104,10 @@ pub(crate) struct Listed {
 
 impl Listed {
     pub(crate) fn new() -> Self {
-        Self { listings: LruCache::new(LISTED_MAX), bytes: 0 }
+        Self {
+            listings: LruCache::new(LISTED_MAX),
+            bytes: 0,
+        }
     }
 
     pub(super) fn get(&mut self, dir: InodeId) -> Option<(Mark, Arc<Order>)> {
@@ -144,22 +161,40 @@ mod tests {
     }
 
     fn known(order: &Order) -> Vec<Option<String>> {
-        (0..6).map(|index| order.before(index).map(|name| String::from_utf8_lossy(name).into_owned())).collect()
+        (0..6)
+            .map(|index| {
+                order
+                    .before(index)
+                    .map(|name| String::from_utf8_lossy(name).into_owned())
+            })
+            .collect()
     }
 
     fn names(names: [Option<&str>; 6]) -> Vec<Option<String>> {
-        names.into_iter().map(|name| name.map(str::to_owned)).collect()
+        names
+            .into_iter()
+            .map(|name| name.map(str::to_owned))
+            .collect()
     }
 
     #[test]
     fn every_entry_is_found_until_the_listing_goes_on_before_it() {
         let mut order = Order::default();
-        assert_eq!(known(&order), names([Some(""), None, None, None, None, None]));
+        assert_eq!(
+            known(&order),
+            names([Some(""), None, None, None, None, None])
+        );
         order.go_on(0, b"", &entries(&["a", "bb", "c"]));
         order.go_on(3, b"c", &entries(&["d"]));
-        assert_eq!(known(&order), names([Some(""), Some("a"), Some("bb"), Some("c"), Some("d"), None]));
+        assert_eq!(
+            known(&order),
+            names([Some(""), Some("a"), Some("bb"), Some("c"), Some("d"), None])
+        );
         order.go_on(2, b"bb", &entries(&["x"]));
-        assert_eq!(known(&order), names([Some(""), Some("a"), Some("bb"), Some("x"), None, None]));
+        assert_eq!(
+            known(&order),
+            names([Some(""), Some("a"), Some("bb"), Some("x"), None, None])
+        );
         assert_eq!(Order::of(order.first(), order.text().to_vec()), order);
     }
 
@@ -174,8 +209,14 @@ mod tests {
             index += 2048;
         }
         assert!(order.text.len() < ORDER_BYTES_MAX);
-        assert_eq!((order.before(0), order.before(order.first - 1)), (None, None));
-        assert_eq!((order.before(order.first), order.before(index)), (Some(name.as_bytes()), Some(name.as_bytes())));
+        assert_eq!(
+            (order.before(0), order.before(order.first - 1)),
+            (None, None)
+        );
+        assert_eq!(
+            (order.before(order.first), order.before(index)),
+            (Some(name.as_bytes()), Some(name.as_bytes()))
+        );
         order.go_on(0, b"", &page);
         assert_eq!(
             (order.before(0), order.before(2048), order.before(2049)),

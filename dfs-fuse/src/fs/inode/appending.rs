@@ -21,10 +21,14 @@ impl<B: Backend> OpenInode<B> {
     /// stored as a whole, so this happens less often if it has hardly grown, and not if the file was published lately.
     pub(crate) fn is_due(&self, writer: &B::Writer, interval: Duration) -> bool {
         let state = self.state();
-        let (size, last) = (writer.size(), state.attr.as_ref());
+        let size = writer.size();
+        let last = state.attr.as_ref();
         let grown = size.saturating_sub(last.map_or(0, |attr| attr.size)).max(1);
         let wait = (size % writer.chunk_size() / grown / GROWTH_SHARE).clamp(1, SLOW_FACTOR);
-        let age_ns = state.clock.now_ns().saturating_sub(last.map_or(0, |attr| attr.mtime_ns));
+        let age_ns = state
+            .clock
+            .now_ns()
+            .saturating_sub(last.map_or(0, |attr| attr.mtime_ns));
         // Half an interval is allowed for rounds that are not exactly that far apart.
         let wanted = interval.as_nanos() * u128::from(2 * wait - 1) / 2;
         // Programs may have set a time in the future.

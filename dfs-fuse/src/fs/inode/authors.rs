@@ -73,6 +73,7 @@ impl Authors {
 
     /// The file was emptied by a program that opened it.
     pub(super) fn begin_anew(&mut self) {
-        (self.was_killed, self.is_left_by_living) = (false, false);
+        self.was_killed = false;
+        self.is_left_by_living = false;
     }
 }

@@ -16,7 +16,10 @@ use crate::fs::{
 impl<B: Backend> OpenInode<B> {
     /// Opens the published version, and returns it with the current attributes; `None` if there is none. If it is open
     /// already, only the attributes are fetched.
-    pub(crate) async fn open_latest(&self, backend: &B) -> Result<Option<(Arc<B::Reader>, Attr)>, Error> {
+    pub(crate) async fn open_latest(
+        &self,
+        backend: &B,
+    ) -> Result<Option<(Arc<B::Reader>, Attr)>, Error> {
         // While this holds the version, the cluster keeps it.
         let open = self.latest.lock().upgrade();
         if let Some(open) = open {
@@ -25,7 +28,9 @@ impl<B: Backend> OpenInode<B> {
                 return Ok(Some((open, attr)));
             }
         }
-        let Some(reader) = open_published(backend, self.ino).await? else { return Ok(None) };
+        let Some(reader) = open_published(backend, self.ino).await? else {
+            return Ok(None);
+        };
         let attr = reader.attr().clone();
         Ok(Some((self.join(reader), attr)))
     }
@@ -33,14 +38,20 @@ impl<B: Backend> OpenInode<B> {
     /// The reader for a handle that does not use the kernel's page cache.
     pub(crate) fn apart(reader: Arc<B::Reader>) -> Arc<B::Reader> {
         // Nobody else has it yet, and later readers can find it as long as the handle is open.
-        if Arc::strong_count(&reader) == 1 { reader } else { Arc::new(reader.apart()) }
+        if Arc::strong_count(&reader) == 1 {
+            reader
+        } else {
+            Arc::new(reader.apart())
+        }
     }
 
     /// Lets later readers of the same version share `reader`. Returns the one to use, because several calls may have
     /// opened the version at the same time.
     pub(crate) fn join(&self, reader: B::Reader) -> Arc<B::Reader> {
         let mut latest = self.latest.lock();
-        let same = latest.upgrade().filter(|open| reader_version::<B>(open) == reader_version::<B>(&reader));
+        let same = latest
+            .upgrade()
+            .filter(|open| reader_version::<B>(open) == reader_version::<B>(&reader));
         let reader = same.unwrap_or_else(|| Arc::new(reader));
         *latest = Arc::downgrade(&reader);
         reader

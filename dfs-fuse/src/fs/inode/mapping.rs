@@ -18,6 +18,7 @@ impl Mapping {
 
     /// Nobody has the file open for writing any more.
     pub(super) fn end(&mut self) {
-        (self.is_mapped, self.stretched_from) = (false, None);
+        self.is_mapped = false;
+        self.stretched_from = None;
     }
 }

@@ -51,7 +51,11 @@ impl<B: Backend> OpenInode<B> {
     /// Fails if a change through this handle has failed, or was refused since it was last synced.
     pub(crate) fn check_refused(&self, handle: u64) -> Result<(), Error> {
         self.tell_failed(handle)?;
-        if self.state().refused.contains(&handle) { Err(outdated()) } else { Ok(()) }
+        if self.state().refused.contains(&handle) {
+            Err(outdated())
+        } else {
+            Ok(())
+        }
     }
 
     /// Notes that a change through a handle has failed before any writer took it. The first error is kept.
@@ -60,7 +64,11 @@ impl<B: Backend> OpenInode<B> {
     /// and a program that writes a log for months must not lose the rest of it.
     pub(crate) fn set_failed(&self, handle: u64, place: WriteOffset, error: &Error) {
         let mut state = self.state();
-        if state.failed.get(&handle).is_none_or(|(known, _)| *known == WriteOffset::End) {
+        if state
+            .failed
+            .get(&handle)
+            .is_none_or(|(known, _)| *known == WriteOffset::End)
+        {
             state.failed.insert(handle, (place, error.clone()));
         }
     }
@@ -75,13 +83,18 @@ impl<B: Backend> OpenInode<B> {
 
     /// Whether an append through this handle has failed, and the program has not learned it from fsync(2) or close(2).
     pub(crate) fn misses_append(&self, handle: u64) -> bool {
-        self.state().failed.get(&handle).is_some_and(|(place, _)| *place == WriteOffset::End)
+        self.state()
+            .failed
+            .get(&handle)
+            .is_some_and(|(place, _)| *place == WriteOffset::End)
     }
 
     /// Like [`Self::check_failed`], for a program that syncs or closes the file. It also learns of a failed append, once.
     fn tell_failed(&self, handle: u64) -> Result<(), Error> {
         let mut state = self.state();
-        let Some((place, error)) = state.failed.get(&handle).cloned() else { return Ok(()) };
+        let Some((place, error)) = state.failed.get(&handle).cloned() else {
+            return Ok(());
+        };
         if place == WriteOffset::End {
             state.failed.remove(&handle);
         }
@@ -96,7 +109,12 @@ impl<B: Backend> OpenInode<B> {
     ///
     /// # Errors
     /// `ESTALE` if what it has read under the lost lock is outdated.
-    pub(crate) async fn catch_up(&self, backend: &B, handle: u64, has_lost_lock: bool) -> Result<(), Error> {
+    pub(crate) async fn catch_up(
+        &self,
+        backend: &B,
+        handle: u64,
+        has_lost_lock: bool,
+    ) -> Result<(), Error> {
         if has_lost_lock {
             self.check_latest(backend, handle).await?;
         }
@@ -114,7 +132,9 @@ impl<B: Backend> OpenInode<B> {
     async fn check_latest(&self, backend: &B, handle: u64) -> Result<(), Error> {
         // Waits for publications of this mount. What was read before becomes the new version with them.
         let _slot = self.slot.write().await;
-        let Some(read) = self.state().reading.get(&handle).copied() else { return Ok(()) };
+        let Some(read) = self.state().reading.get(&handle).copied() else {
+            return Ok(());
+        };
         let latest = match backend.getattr(self.ino).await.map_err(Error::from) {
             // Without a name, there is no newer version.
             Err(error) if error.is_not_found() => return Ok(()),
@@ -131,8 +151,11 @@ impl<B: Backend> OpenInode<B> {
 
     /// Lets a handle that reads without a writer go on with the latest version.
     async fn renew_version(&self, backend: &B, handle: u64) -> Result<(), Error> {
-        let open = self.version_of(handle).map(|version| reader_version::<B>(&version));
-        let Some(read) = open.or_else(|| self.inherited_by(handle).map(|(version, _)| version)) else {
+        let open = self
+            .version_of(handle)
+            .map(|version| reader_version::<B>(&version));
+        let Some(read) = open.or_else(|| self.inherited_by(handle).map(|(version, _)| version))
+        else {
             // The next read opens the latest version.
             *self.published.lock().await = None;
             return Ok(());
@@ -157,7 +180,11 @@ impl<B: Backend> OpenInode<B> {
     /// # Errors
     /// An earlier change through the handle has failed; or `ESTALE` if it has read another version than the one that would
     /// be changed.
-    pub(crate) fn change_by(&self, handle: u64, place: WriteOffset) -> Result<Changing<'_, B>, Error> {
+    pub(crate) fn change_by(
+        &self,
+        handle: u64,
+        place: WriteOffset,
+    ) -> Result<Changing<'_, B>, Error> {
         self.check_failed(handle)?;
         if place != WriteOffset::End {
             self.check_reading(handle)?;
@@ -177,7 +204,11 @@ impl<B: Backend> OpenInode<B> {
     /// The check of [`Self::change_by`].
     pub(super) fn check_reading(&self, handle: u64) -> Result<(), Error> {
         let mut state = self.state();
-        if state.reading.get(&handle).is_none_or(|read| *read == state.base) {
+        if state
+            .reading
+            .get(&handle)
+            .is_none_or(|read| *read == state.base)
+        {
             return Ok(());
         }
         state.refused.insert(handle);

@@ -26,9 +26,15 @@ fn is_doubtful<W: VersionWriter>(writer: &W) -> bool {
 
 impl<B: Backend> OpenInode<B> {
     /// Returns the writer; creates one if there is none.
-    pub(crate) async fn writer(&self, backend: &B) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
+    pub(crate) async fn writer(
+        &self,
+        backend: &B,
+    ) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
         let slot = self.slot.read().await;
-        if slot.as_ref().is_some_and(|writer| !is_spent(&**writer) && !is_doubtful(&**writer)) {
+        if slot
+            .as_ref()
+            .is_some_and(|writer| !is_spent(&**writer) && !is_doubtful(&**writer))
+        {
             return Ok(slot);
         }
         drop(slot);
@@ -46,7 +52,10 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Returns the writer if there is one. A spent writer is replaced first.
-    pub(crate) async fn slot_in_use(&self, backend: &B) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
+    pub(crate) async fn slot_in_use(
+        &self,
+        backend: &B,
+    ) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
         let slot = self.slot.read().await;
         if slot.as_ref().is_none_or(|writer| !is_spent(&**writer)) {
             return Ok(slot);
@@ -66,7 +75,13 @@ impl<B: Backend> OpenInode<B> {
         if slot.is_some() && spent.is_none() {
             return Ok(());
         }
-        let next = match (backend.open_writer(self.ino, false).await.map_err(Error::from), &spent) {
+        let next = match (
+            backend
+                .open_writer(self.ino, false)
+                .await
+                .map_err(Error::from),
+            &spent,
+        ) {
             // The file has no name any more, and was deleted when the session ended.
             (Err(error), Some(_)) if error.is_not_found() => return Ok(()),
             (next, _) => next?,
@@ -108,15 +123,24 @@ impl<B: Backend> OpenInode<B> {
     /// gone unless it was synced. But each unlock publishes, so the latest version is whole.
     pub(super) async fn renew_locked(&self, backend: &B) -> Result<(), Error> {
         // What is written through a memory mapping counts as written through the handle that was mapped last, whoever did it.
-        self.renew_unless(backend, |writer| !writer.is_dirty() || self.is_mapped()).await
+        self.renew_unless(backend, |writer| !writer.is_dirty() || self.is_mapped())
+            .await
     }
 
     /// Renews the writer unless it started from the latest version and `may_stay`.
-    async fn renew_unless(&self, backend: &B, may_stay: impl Fn(&B::Writer) -> bool) -> Result<(), Error> {
+    async fn renew_unless(
+        &self,
+        backend: &B,
+        may_stay: impl Fn(&B::Writer) -> bool,
+    ) -> Result<(), Error> {
         // Does not use the slot: opening a file must not wait for those who write it.
-        let Some(writer) = self.writer_now() else { return Ok(()) };
-        let has_changes =
-            || writer.is_dirty() && !self.is_left_by_killed() || writer.failure().is_some() && !writer.has_ended();
+        let Some(writer) = self.writer_now() else {
+            return Ok(());
+        };
+        let has_changes = || {
+            writer.is_dirty() && !self.is_left_by_killed()
+                || writer.failure().is_some() && !writer.has_ended()
+        };
         if has_changes() {
             return Ok(());
         }
@@ -127,10 +151,16 @@ impl<B: Backend> OpenInode<B> {
             Err(error) if is_gone(&error) => return Ok(()),
             current => current?,
         };
-        if current.nlink == 0 || current.file_id == version && !writer.has_ended() && may_stay(&writer) {
+        if current.nlink == 0
+            || current.file_id == version && !writer.has_ended() && may_stay(&writer)
+        {
             return Ok(());
         }
-        let next = match backend.open_writer(self.ino, false).await.map_err(Error::from) {
+        let next = match backend
+            .open_writer(self.ino, false)
+            .await
+            .map_err(Error::from)
+        {
             Err(error) if is_gone(&error) => return Ok(()),
             next => next?,
         };
@@ -142,7 +172,11 @@ impl<B: Backend> OpenInode<B> {
             self.install(&mut slot, next).await?;
             self.state().forget_changes();
             self.refresh(&later, false);
-            if writer.is_dirty() { writer.abort().await } else { writer.finish().await }
+            if writer.is_dirty() {
+                writer.abort().await
+            } else {
+                writer.finish().await
+            }
         } else {
             next.finish().await;
         }
@@ -173,14 +207,19 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn lengthens(&self, version: FileId) -> Slot<B::Writer> {
         let state = self.state();
         // The answer to a save may be late or lost, while the cluster already has the new version.
-        let is_base = |writer: &B::Writer| state.base == Some(version) || writer.may_have_saved(version);
-        state.writer.clone().filter(|writer| !state.is_cut && is_base(writer))
+        let is_base =
+            |writer: &B::Writer| state.base == Some(version) || writer.may_have_saved(version);
+        state
+            .writer
+            .clone()
+            .filter(|writer| !state.is_cut && is_base(writer))
     }
 
     /// The writer, if it has only appended to `version`.
     pub(crate) fn appends_to(&self, version: FileId) -> Slot<B::Writer> {
         // What a killed program has appended may be half a line, and is not published either.
-        self.lengthens(version).filter(|_| !self.is_left_by_killed() && !self.state().is_rewritten)
+        self.lengthens(version)
+            .filter(|_| !self.is_left_by_killed() && !self.state().is_rewritten)
     }
 
     /// The writer, if a program writes through a memory mapping, or is about to. The kernel keeps what is written there
@@ -188,10 +227,9 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn mapped_writer(&self) -> Slot<B::Writer> {
         let state = self.state();
         // A writer that has failed or ended cannot be read.
-        state
-            .writer
-            .clone()
-            .filter(|writer| state.mapping.may_be_written() && writer.failure().is_none() && !writer.has_ended())
+        state.writer.clone().filter(|writer| {
+            state.mapping.may_be_written() && writer.failure().is_none() && !writer.has_ended()
+        })
     }
 
     /// Whether a program has mapped the file through a handle that may write.
@@ -232,7 +270,8 @@ impl<B: Backend> OpenInode<B> {
 
     /// The writer in `slot`, if it can take a change at once.
     pub(crate) fn ready(slot: &Slot<B::Writer>) -> Option<&Arc<B::Writer>> {
-        slot.as_ref().filter(|writer| !writer.has_ended() && !is_doubtful(&***writer))
+        slot.as_ref()
+            .filter(|writer| !writer.has_ended() && !is_doubtful(&***writer))
     }
 
     /// Whether the writer has failed, and there is a published version to fall back to.
@@ -267,8 +306,9 @@ impl<B: Backend> OpenInode<B> {
         self.confirm().await;
         let mut slot = self.slot.write().await;
         // A writer that cannot write any more is replaced, unless it has changes that this truncation does not discard.
-        let can_write =
-            |writer: &&Arc<B::Writer>| (writer.is_dirty() || !writer.has_ended()) && !self.has_lost_all(writer);
+        let can_write = |writer: &&Arc<B::Writer>| {
+            (writer.is_dirty() || !writer.has_ended()) && !self.has_lost_all(writer)
+        };
         match slot.as_ref().filter(can_write) {
             Some(writer) => {
                 cancellation::check()?;
@@ -306,11 +346,20 @@ impl<B: Backend> OpenInode<B> {
     }
 
     async fn install(&self, slot: &mut Slot<B::Writer>, writer: B::Writer) -> Result<(), Error> {
-        let (is_unpublished, attr) = (writer.is_dirty(), writer.attr().await);
-        let (is_changed, last) = (self.state().changes.begun > 0, LastAttr::of(&attr));
-        let (ino, version) = (self.ino, attr.file_id);
-        let record =
-            HandoverRecord::Changes { ino, is_unpublished, is_changed, is_only_appended: false, version, last };
+        let is_unpublished = writer.is_dirty();
+        let attr = writer.attr().await;
+        let is_changed = self.state().changes.begun > 0;
+        let last = LastAttr::of(&attr);
+        let ino = self.ino;
+        let version = attr.file_id;
+        let record = HandoverRecord::Changes {
+            ino,
+            is_unpublished,
+            is_changed,
+            is_only_appended: false,
+            version,
+            last,
+        };
         let entry = self.handover_log.add(record)?;
         let writer = Arc::new(writer);
         *self.published.lock().await = None;
@@ -351,7 +400,10 @@ impl<B: Backend> OpenInode<B> {
         self.confirm().await;
         let mut slot = self.slot.write().await;
         cancellation::check()?;
-        let gives_way = size == 0 && slot.as_ref().is_some_and(|writer| self.has_lost_all(writer));
+        let gives_way = size == 0
+            && slot
+                .as_ref()
+                .is_some_and(|writer| self.has_lost_all(writer));
         if gives_way {
             self.begin_anew(&mut slot, backend).await?;
         }

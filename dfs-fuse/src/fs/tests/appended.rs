@@ -11,13 +11,16 @@ impl Mount {
     }
 
     fn text(&self, name: &str) -> Option<String> {
-        self.cluster.content(name).map(|content| String::from_utf8(content).expect("text"))
+        self.cluster
+            .content(name)
+            .map(|content| String::from_utf8(content).expect("text"))
     }
 }
 
 #[tokio::test]
 async fn what_a_killed_program_has_appended_is_kept() {
-    let (mount, killed) = (Mount::new(), Killed::new());
+    let mount = Mount::new();
+    let killed = Killed::new();
     let (ino, log) = mount.create_with("log", libc::O_APPEND).await;
     mount.append(log, "one ").await;
     mount.kill(log, &killed).await;
@@ -34,14 +37,18 @@ async fn what_a_killed_program_has_appended_is_kept() {
 
 #[tokio::test]
 async fn what_a_killed_program_has_appended_to_its_other_changes_goes_with_them() {
-    let (mount, killed) = (Mount::new(), Killed::new());
+    let mount = Mount::new();
+    let killed = Killed::new();
     let (_, new) = mount.create("new").await;
     mount.append(new, "half").await;
     mount.kill(new, &killed).await;
     assert_eq!(mount.text("new"), None, "it was not created for appending");
 
     let ino = mount.file("old", "whole").await;
-    let emptied = mount.open(ino, WRITE | libc::O_APPEND | libc::O_TRUNC).await.handle;
+    let emptied = mount
+        .open(ino, WRITE | libc::O_APPEND | libc::O_TRUNC)
+        .await
+        .handle;
     mount.append(emptied, "half").await;
     mount.kill(emptied, &killed).await;
     assert_eq!(mount.text("old").as_deref(), Some("whole"));
@@ -59,7 +66,9 @@ async fn what_a_killed_program_has_appended_to_its_other_changes_goes_with_them(
 
 #[tokio::test]
 async fn a_mount_can_keep_whatever_killed_programs_have_written() {
-    let mount = Mount::with(&FakeCluster::default(), |options| options.keeps_killed = true);
+    let mount = Mount::with(&FakeCluster::default(), |options| {
+        options.keeps_killed = true
+    });
     let killed = Killed::new();
     let (ino, new) = mount.create("wal").await;
     mount.write(new, 0, "one").await;
@@ -73,7 +82,8 @@ async fn a_mount_can_keep_whatever_killed_programs_have_written() {
 
 #[tokio::test]
 async fn other_changes_count_until_they_are_published() {
-    let (mount, killed) = (Mount::new(), Killed::new());
+    let mount = Mount::new();
+    let killed = Killed::new();
     let ino = mount.file("log", "old").await;
     let log = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
     // As logrotate does with copytruncate, while the program goes on writing.
@@ -93,7 +103,8 @@ async fn other_changes_count_until_they_are_published() {
 
 #[tokio::test]
 async fn what_was_appended_is_published_while_the_file_stays_open() {
-    let (mount, killed) = (Mount::new(), Killed::new());
+    let mount = Mount::new();
+    let killed = Killed::new();
     let (ino, log) = mount.create_with("log", libc::O_APPEND).await;
     mount.fs.save_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log"), None, "nothing was appended");
@@ -106,7 +117,10 @@ async fn what_was_appended_is_published_while_the_file_stays_open() {
     assert_eq!(mount.read(reader).await, "one and ");
     mount.fs.save_appended(Duration::ZERO).await;
     mount.append(log, "two ").await;
-    assert_eq!(mount.fs.read(reader, 8, 100).await.expect("read").concat(), b"two ");
+    assert_eq!(
+        mount.fs.read(reader, 8, 100).await.expect("read").concat(),
+        b"two "
+    );
     mount.fs.release(reader).await;
     // What is appended during a publication belongs to the next one.
     let answer = mount.cluster.hold_answer();
@@ -136,7 +150,11 @@ async fn what_was_appended_is_published_while_the_file_stays_open() {
     tokio::join!(mount.fs.save_appended(Duration::ZERO), dying);
     mount.fs.release(other).await;
     mount.kill(log, &killed).await;
-    assert_eq!(mount.text("log").as_deref(), Some("One and two three four!"), "half a change is not published");
+    assert_eq!(
+        mount.text("log").as_deref(),
+        Some("One and two three four!"),
+        "half a change is not published"
+    );
 }
 
 #[tokio::test]
@@ -162,7 +180,11 @@ async fn appending_goes_on_if_it_cannot_be_published_meanwhile() {
     let mount = Mount::new();
     let (_, log) = mount.create_with("log", libc::O_APPEND).await;
     mount.append(log, "one ").await;
-    for code in [ErrorCode::Unavailable, ErrorCode::Stale, ErrorCode::AlreadyExists] {
+    for code in [
+        ErrorCode::Unavailable,
+        ErrorCode::Stale,
+        ErrorCode::AlreadyExists,
+    ] {
         mount.cluster.fail_publish(Some(code));
         mount.fs.save_appended(Duration::ZERO).await;
         mount.append(log, "more ").await;

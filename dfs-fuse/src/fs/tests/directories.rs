@@ -18,11 +18,23 @@ async fn after_a_change_the_directory_is_known() {
     let (_, handle) = mount.create("f").await;
     assert_eq!(stat(&mount).await, (mount.cluster.dir(), 0));
     mount.close(handle).await;
-    assert_eq!(stat(&mount).await, (mount.cluster.dir(), 0), "its times have changed once more");
+    assert_eq!(
+        stat(&mount).await,
+        (mount.cluster.dir(), 0),
+        "its times have changed once more"
+    );
     mount.fs.unlink(DIR, b"f").await.expect("unlink");
     assert_eq!(stat(&mount).await, (mount.cluster.dir(), 0));
-    mount.fs.mkdir(DIR, b"d", 0o755, (0, 0)).await.expect("mkdir");
-    assert_eq!(stat(&mount).await, (mount.cluster.dir(), 1), "this answer does not tell it");
+    mount
+        .fs
+        .mkdir(DIR, b"d", 0o755, (0, 0))
+        .await
+        .expect("mkdir");
+    assert_eq!(
+        stat(&mount).await,
+        (mount.cluster.dir(), 1),
+        "this answer does not tell it"
+    );
 }
 
 #[tokio::test]
@@ -33,7 +45,11 @@ async fn what_is_known_of_the_root_is_shown_while_metadata_is_away() {
     let (latest, _) = stat(&mount).await;
     mount.cluster.go_away();
     mount.fs.coherence().lose(&Reached::default());
-    assert_eq!(stat(&mount).await.0, latest, "not what was there before the change");
+    assert_eq!(
+        stat(&mount).await.0,
+        latest,
+        "not what was there before the change"
+    );
 }
 
 #[tokio::test]
@@ -46,17 +62,25 @@ async fn an_older_leader_is_asked() {
     let (_, handle) = mount.create("f").await;
     mount.cluster.set_old(false);
     mount.close(handle).await;
-    assert_eq!(stat(&mount).await, (mount.cluster.dir(), 1), "somebody else may have changed it before");
+    assert_eq!(
+        stat(&mount).await,
+        (mount.cluster.dir(), 1),
+        "somebody else may have changed it before"
+    );
 }
 
 #[tokio::test]
 async fn the_kernel_hears_that_a_new_file_was_published() {
-    let (mount, kernel) = (Mount::new(), FakeKernel::default());
+    let mount = Mount::new();
+    let kernel = FakeKernel::default();
     mount.fs.coherence().connect(Box::new(kernel.clone()));
     let (ino, handle) = mount.create("f").await;
     stat(&mount).await;
     mount.close(handle).await;
-    assert_eq!(*kernel.0.lock(), [format!("attr {DIR}"), format!("attr {ino}")]);
+    assert_eq!(
+        *kernel.0.lock(),
+        [format!("attr {DIR}"), format!("attr {ino}")]
+    );
 }
 
 #[tokio::test]
@@ -79,7 +103,10 @@ async fn what_another_mount_changes_meanwhile_is_not_hidden() {
 
 /// Attributes after so many changes.
 fn after(changes: u64) -> Option<Attr> {
-    Some(Attr { generation: changes, ..FakeCluster::default().dir() })
+    Some(Attr {
+        generation: changes,
+        ..FakeCluster::default().dir()
+    })
 }
 
 fn known(coherence: &Coherence) -> Option<u64> {
@@ -96,11 +123,18 @@ fn changes_may_be_answered_in_any_order() {
     assert_eq!(known(&coherence), Some(2));
     coherence.dir_changed_here(DIR, None, after(3));
     assert_eq!(known(&coherence), Some(3));
-    assert!(coherence.has_changed(mark, &[DIR]), "other answers on their way may be older");
+    assert!(
+        coherence.has_changed(mark, &[DIR]),
+        "other answers on their way may be older"
+    );
     coherence.dir_changed_here(DIR, asked, None);
     assert_eq!(known(&coherence), None);
     coherence.dir_changed_here(DIR, asked, after(5));
-    assert_eq!(known(&coherence), None, "the fourth change may have been made after it");
+    assert_eq!(
+        known(&coherence),
+        None,
+        "the fourth change may have been made after it"
+    );
     coherence.dir_changed_here(DIR, None, after(6));
     assert_eq!(known(&coherence), None);
     coherence.dir_changed_here(DIR, Some(coherence.mark()), after(7));

@@ -11,7 +11,8 @@ fn opendir(mount: &Mount) -> (u64, Listing) {
 }
 
 async fn list(mount: &Mount, stream: u64, from: u64, limit: usize) -> (Vec<String>, u64) {
-    let (mut names, mut next) = (Vec::new(), from);
+    let mut names = Vec::new();
+    let mut next = from;
     let sink = |entry: dir::Entry<'_>| {
         if names.len() == limit {
             return true;
@@ -20,7 +21,11 @@ async fn list(mount: &Mount, stream: u64, from: u64, limit: usize) -> (Vec<Strin
         next = entry.next;
         false
     };
-    mount.fs.readdir(stream, from, false, sink).await.expect("readdir");
+    mount
+        .fs
+        .readdir(stream, from, false, sink)
+        .await
+        .expect("readdir");
     (names, next)
 }
 
@@ -42,7 +47,8 @@ async fn a_listing_in_buffers_of_any_size_is_whole() {
     }
     for limit in 1..14 {
         let (stream, _) = opendir(&mount);
-        let (mut all, mut offset) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut offset = 0;
         loop {
             let (names, next) = list(&mount, stream, offset, limit).await;
             if names.is_empty() {
@@ -55,7 +61,11 @@ async fn a_listing_in_buffers_of_any_size_is_whole() {
         // Every offset that was returned can be read from again.
         for offset in (0..12).rev() {
             let (names, _) = list(&mount, stream, offset, usize::MAX).await;
-            assert_eq!(names, expected[usize::try_from(offset).expect("small")..], "from {offset}");
+            assert_eq!(
+                names,
+                expected[usize::try_from(offset).expect("small")..],
+                "from {offset}"
+            );
         }
         mount.fs.releasedir(stream);
     }
@@ -71,7 +81,14 @@ async fn every_offset_of_a_listing_of_many_pages_can_be_returned_to() {
     let (second, listing) = opendir(&mount);
     assert_eq!(listing, Listing::Bypass);
     // The second one starts in the middle, and both go back and forth.
-    for (stream, from) in [(first, 2), (second, 45), (first, 12), (first, 49), (second, 3), (second, 25)] {
+    for (stream, from) in [
+        (first, 2),
+        (second, 45),
+        (first, 12),
+        (first, 49),
+        (second, 3),
+        (second, 25),
+    ] {
         let (names, _) = list(&mount, stream, from, 1).await;
         assert_eq!(names, [format!("n{:02}", from - 2)]);
     }
@@ -84,7 +101,8 @@ async fn removing_while_listing_misses_nothing() {
         mount.file(&format!("n{index}"), "").await;
     }
     let (stream, _) = opendir(&mount);
-    let (mut seen, mut offset) = (0, 0);
+    let mut seen = 0;
+    let mut offset = 0;
     loop {
         let (names, next) = list(&mount, stream, offset, 2).await;
         if names.is_empty() {
@@ -93,7 +111,11 @@ async fn removing_while_listing_misses_nothing() {
         offset = next;
         for name in names.iter().filter(|name| name.starts_with('n')) {
             seen += 1;
-            mount.fs.unlink(InodeId::ROOT, name.as_bytes()).await.expect("unlink");
+            mount
+                .fs
+                .unlink(InodeId::ROOT, name.as_bytes())
+                .await
+                .expect("unlink");
         }
     }
     assert_eq!(seen, 10);
@@ -110,10 +132,17 @@ async fn files_being_written_are_listed_with_their_size() {
     let mut sizes = Vec::new();
     let sink = |entry: dir::Entry<'_>| {
         let found = entry.attr.expect("asked for");
-        sizes.push((String::from_utf8_lossy(entry.name).into_owned(), found.attr.size));
+        sizes.push((
+            String::from_utf8_lossy(entry.name).into_owned(),
+            found.attr.size,
+        ));
         false
     };
-    mount.fs.readdir(stream, 2, true, sink).await.expect("readdirplus");
+    mount
+        .fs
+        .readdir(stream, 2, true, sink)
+        .await
+        .expect("readdirplus");
     assert_eq!(sizes, [("a".into(), 0), ("m".into(), 5), ("z".into(), 0)]);
     mount.close(handle).await;
     let (names, _) = list(&mount, stream, 0, usize::MAX).await;
@@ -127,7 +156,13 @@ async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
     for name in ["a", "b", "c", "d", "e"] {
         mount.file(name, "x").await;
     }
-    let looked_up = async |name: &str| mount.fs.lookup(InodeId::ROOT, name.as_bytes()).await.is_ok();
+    let looked_up = async |name: &str| {
+        mount
+            .fs
+            .lookup(InodeId::ROOT, name.as_bytes())
+            .await
+            .is_ok()
+    };
     let listed = async || {
         let (stream, _) = opendir(&mount);
         assert_eq!(list(&mount, stream, 0, 100).await.0.len(), 7);
@@ -138,16 +173,29 @@ async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
     listed().await;
     // Changes of the other mount are not reported here, so outdated answers show what comes from the cache.
     for name in ["a", "b", "c", "d"] {
-        other.fs.unlink(InodeId::ROOT, name.as_bytes()).await.expect("unlink");
+        other
+            .fs
+            .unlink(InodeId::ROOT, name.as_bytes())
+            .await
+            .expect("unlink");
     }
     assert!(looked_up("a").await, "from the listing");
-    assert!(!looked_up("a").await, "the second time the cluster is asked");
+    assert!(
+        !looked_up("a").await,
+        "the second time the cluster is asked"
+    );
     mount.fs.coherence().changed_here(InodeId::ROOT);
     mount.fs.unsee(InodeId::ROOT, b"b");
-    assert!(!looked_up("b").await, "it was told that this name has changed");
+    assert!(
+        !looked_up("b").await,
+        "it was told that this name has changed"
+    );
     assert!(looked_up("c").await, "and nothing of this one");
     mount.fs.lose_lease();
-    assert!(!looked_up("d").await && looked_up("e").await, "without the lease everything is asked for");
+    assert!(
+        !looked_up("d").await && looked_up("e").await,
+        "without the lease everything is asked for"
+    );
 }
 
 #[tokio::test]
@@ -164,13 +212,27 @@ async fn what_the_kernel_has_shown_by_itself_is_not_counted_again() {
     let (second, listing) = opendir(&mount);
     assert_eq!(listing, Listing::Keep);
     for index in 0..5 {
-        mount.fs.unlink(InodeId::ROOT, format!("n{index}").as_bytes()).await.expect("unlink");
+        mount
+            .fs
+            .unlink(InodeId::ROOT, format!("n{index}").as_bytes())
+            .await
+            .expect("unlink");
     }
-    assert_eq!(list(&mount, second, offset, usize::MAX).await.0, ["n5", "n6", "n7", "n8", "n9"]);
+    assert_eq!(
+        list(&mount, second, offset, usize::MAX).await.0,
+        ["n5", "n6", "n7", "n8", "n9"]
+    );
     mount.file("a", "").await;
-    assert!(list(&mount, second, end, usize::MAX).await.0.is_empty(), "everything was shown");
+    assert!(
+        list(&mount, second, end, usize::MAX).await.0.is_empty(),
+        "everything was shown"
+    );
     mount.fs.releasedir(second);
-    assert_eq!(opendir(&mount).1, Listing::Fresh, "the directory has changed");
+    assert_eq!(
+        opendir(&mount).1,
+        Listing::Fresh,
+        "the directory has changed"
+    );
 }
 
 /// Reads half of a directory and removes what was read. Returns the mount as served by the next process, the open
@@ -179,21 +241,35 @@ async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
     let ledger = Ledger::new().expect("memory");
     let mut mount = Mount::new();
     let options = mount.fs.options;
-    let serve = |ledger| Fs::new(mount.cluster.clone(), options, HandoverLog::new(Some(ledger)));
-    let (before, after) =
-        (serve(Arc::clone(&ledger)), File::from(ledger.descriptor().try_clone_to_owned().expect("fd")));
+    let serve = |ledger| {
+        Fs::new(
+            mount.cluster.clone(),
+            options,
+            HandoverLog::new(Some(ledger)),
+        )
+    };
+    let before = serve(Arc::clone(&ledger));
+    let after = File::from(ledger.descriptor().try_clone_to_owned().expect("fd"));
     mount.fs = before;
     ten(&mount).await;
     let (stream, _) = opendir(&mount);
     let (_, end) = list(&mount, stream, 0, usize::MAX).await;
     let (names, next) = list(&mount, stream, 0, 7).await;
     for name in &names[2..] {
-        mount.fs.unlink(InodeId::ROOT, name.as_bytes()).await.expect("unlink");
+        mount
+            .fs
+            .unlink(InodeId::ROOT, name.as_bytes())
+            .await
+            .expect("unlink");
     }
     let recorded = mount.fs.record_listings().await.expect("memory");
     let (ledger, found) = Ledger::open(after).expect("whole");
     ledger.take_over();
-    let next_process = Fs::new(mount.cluster.clone(), options, HandoverLog::new(Some(ledger)));
+    let next_process = Fs::new(
+        mount.cluster.clone(),
+        options,
+        HandoverLog::new(Some(ledger)),
+    );
     next_process.inherit(handover::decode_all(found), 1 << 40, is_orderly);
     // A process that ends drops nothing.
     std::mem::forget((recorded, std::mem::replace(&mut mount.fs, next_process)));
@@ -203,7 +279,10 @@ async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
 #[tokio::test]
 async fn a_listing_goes_on_in_the_next_process() {
     let (mount, stream, next, end) = taken_over(true).await;
-    assert_eq!(list(&mount, stream, next, usize::MAX).await.0, ["n5", "n6", "n7", "n8", "n9"]);
+    assert_eq!(
+        list(&mount, stream, next, usize::MAX).await.0,
+        ["n5", "n6", "n7", "n8", "n9"]
+    );
     assert!(list(&mount, stream, end, usize::MAX).await.0.is_empty());
 }
 
@@ -211,9 +290,20 @@ async fn a_listing_goes_on_in_the_next_process() {
 async fn after_a_crash_a_listing_ends_with_an_error_unless_everything_was_read() {
     let (mount, stream, next, end) = taken_over(false).await;
     let outcome = mount.fs.readdir(stream, next, false, |_| true).await;
-    assert_eq!(outcome.expect_err("entries could be missing").errno(), libc::EIO);
+    assert_eq!(
+        outcome.expect_err("entries could be missing").errno(),
+        libc::EIO
+    );
     assert!(list(&mount, stream, end, usize::MAX).await.0.is_empty());
-    assert_eq!(list(&mount, stream, 0, usize::MAX).await.0.len(), 7, "it can be read again");
+    assert_eq!(
+        list(&mount, stream, 0, usize::MAX).await.0.len(),
+        7,
+        "it can be read again"
+    );
     mount.fs.coherence().renew(Instant::now());
-    assert_eq!(opendir(&mount).1, Listing::Bypass, "somebody else has it open");
+    assert_eq!(
+        opendir(&mount).1,
+        Listing::Bypass,
+        "somebody else has it open"
+    );
 }

@@ -8,23 +8,41 @@ use super::{changers::Process, *};
 const PROCESS: u64 = 77;
 
 async fn lock_through(mount: &Mount, handle: u64, ino: InodeId) -> Result<(), Error> {
-    let request = LockRequest { class: Class::Record, owner: PROCESS, kind: Kind::Shared, start: 0, end: 9, pid: 1 };
-    mount.fs.publish_before_sharing(handle, ino, request).await?;
-    mount.fs.lock(handle, ino, request, false, &AtomicBool::new(false)).await
+    let request = LockRequest {
+        class: Class::Record,
+        owner: PROCESS,
+        kind: Kind::Shared,
+        start: 0,
+        end: 9,
+        pid: 1,
+    };
+    mount
+        .fs
+        .publish_before_sharing(handle, ino, request)
+        .await?;
+    mount
+        .fs
+        .lock(handle, ino, request, false, &AtomicBool::new(false))
+        .await
 }
 
 #[tokio::test]
 async fn a_lock_belongs_to_the_handle_that_has_locked_last() {
     let mount = Mount::new();
     let ino = mount.file("f", "x").await;
-    let (first, second) = (mount.open(ino, READ).await.handle, mount.open(ino, READ).await.handle);
+    let first = mount.open(ino, READ).await.handle;
+    let second = mount.open(ino, READ).await.handle;
     lock_through(&mount, first, ino).await.expect("free");
     // The program closes the file, but a child process still has it open.
     mount.fs.unlock_records(ino, PROCESS).await;
     assert_eq!(mount.cluster.take_log(), ["unlock"]);
     lock_through(&mount, second, ino).await.expect("free");
     mount.fs.unlock_handle(first).await;
-    assert_eq!(mount.cluster.take_log(), [] as [&str; 0], "the child ends, and its parent keeps the lock");
+    assert_eq!(
+        mount.cluster.take_log(),
+        [] as [&str; 0],
+        "the child ends, and its parent keeps the lock"
+    );
     mount.fs.unlock_handle(second).await;
     assert_eq!(mount.cluster.take_log(), ["unlock"]);
 }
@@ -35,7 +53,13 @@ async fn a_lock_that_cannot_be_granted_yet_is_busy() {
     let ino = mount.file("f", "x").await;
     let handle = mount.open(ino, READ).await.handle;
     mount.cluster.fail_locks(ErrorCode::Overloaded);
-    assert_eq!(lock_through(&mount, handle, ino).await.expect_err("nobody knows").errno(), libc::EAGAIN);
+    assert_eq!(
+        lock_through(&mount, handle, ino)
+            .await
+            .expect_err("nobody knows")
+            .errno(),
+        libc::EAGAIN
+    );
 }
 
 #[tokio::test]
@@ -44,13 +68,18 @@ async fn an_empty_file_that_loses_its_name_while_it_is_locked_is_not_locked() {
     let (ino, handle) = mount.create("f").await;
     // When the lock asks who has the name, nobody else has published it yet.
     mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
-    let refused = lock_through(&mount, handle, ino).await.expect_err("others lock another file");
+    let refused = lock_through(&mount, handle, ino)
+        .await
+        .expect_err("others lock another file");
     assert_eq!(refused.errno(), libc::EAGAIN);
 }
 
 /// A process whose record locks belong to `owner`.
 fn process(owner: u64) -> Process {
-    Process { owner: Some(owner), thread: 0 }
+    Process {
+        owner: Some(owner),
+        thread: 0,
+    }
 }
 
 /// Opens a published file and writes `text` to its start, as a process would.
@@ -67,7 +96,11 @@ async fn what_was_written_under_an_exclusive_lock_is_published_before_it_is_shar
     let ino = mount.file("f", "old").await;
     let handle = change(&mount, ino, process(PROCESS), "new").await;
     lock_through(&mount, handle, ino).await.expect("free");
-    assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"old"[..]), "it had no lock before");
+    assert_eq!(
+        mount.cluster.content("f").as_deref(),
+        Some(&b"old"[..]),
+        "it had no lock before"
+    );
     lock_through(&mount, handle, ino).await.expect("shared");
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"new"[..]));
 }

@@ -9,7 +9,8 @@ async fn a_reader_goes_on_with_a_version_that_only_adds_to_its_own() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     let ino = mount.file("log", "one\n").await;
-    let (first, second) = (mount.open(ino, READ).await, mount.open(ino, READ).await);
+    let first = mount.open(ino, READ).await;
+    let second = mount.open(ino, READ).await;
     assert_eq!(mount.read(first.handle).await, "one\n");
     let writing = other.open(ino, WRITE).await;
     other.write(writing.handle, 0, "one\ntwo\n").await;
@@ -17,9 +18,17 @@ async fn a_reader_goes_on_with_a_version_that_only_adds_to_its_own() {
     // The kernel asks for the size before it reads at the end of what it knows.
     assert_eq!(mount.size(ino, Some(first.handle)).await.0, 8);
     assert_eq!(mount.read(first.handle).await, "one\ntwo\n");
-    assert_eq!(mount.read(second.handle).await, "one\ntwo\n", "they share the pages");
+    assert_eq!(
+        mount.read(second.handle).await,
+        "one\ntwo\n",
+        "they share the pages"
+    );
     let third = mount.open(ino, READ).await;
-    assert_ne!(third.caching, Caching::Bypass, "all have the current version");
+    assert_ne!(
+        third.caching,
+        Caching::Bypass,
+        "all have the current version"
+    );
     // Now the content differs from the start.
     let writing = other.open(ino, WRITE).await;
     other.write(writing.handle, 0, "ONE\ntwo\nthree\n").await;
@@ -37,15 +46,38 @@ async fn pages_behind_the_end_of_a_version_have_what_was_written_there() {
     let mount = Mount::new();
     let ino = mount.file("log", "one\n").await;
     let reader = mount.open(ino, READ).await.handle;
-    let page = || async { mount.fs.read_pages(reader, 0, 4096).await.expect("read").concat() };
+    let page = || async {
+        mount
+            .fs
+            .read_pages(reader, 0, 4096)
+            .await
+            .expect("read")
+            .concat()
+    };
     assert_eq!(page().await, b"one\n");
     let writer = mount.open(ino, WRITE).await.handle;
     mount.write(writer, 4, "two\n").await;
-    assert_eq!(page().await, b"one\ntwo\n", "a write may have raised the size in the kernel, which would show zeros");
-    assert_eq!(mount.size(ino, Some(reader)).await, (4, false), "but it is told the size of the version");
-    assert_eq!(mount.read(reader).await, "one\n", "who reads around the cache sees what is published");
+    assert_eq!(
+        page().await,
+        b"one\ntwo\n",
+        "a write may have raised the size in the kernel, which would show zeros"
+    );
+    assert_eq!(
+        mount.size(ino, Some(reader)).await,
+        (4, false),
+        "but it is told the size of the version"
+    );
+    assert_eq!(
+        mount.read(reader).await,
+        "one\n",
+        "who reads around the cache sees what is published"
+    );
     assert!(
-        mount.fs.write_at_once(writer, WriteOffset::At(8), b"three\n").await.is_none(),
+        mount
+            .fs
+            .write_at_once(writer, WriteOffset::At(8), b"three\n")
+            .await
+            .is_none(),
         "the kernel has to forget pages first"
     );
     mount.fs.resize(ino, Some(writer), 2).await.expect("cut");
@@ -66,7 +98,10 @@ async fn pages_of_a_file_that_is_written_are_read_while_metadata_is_away_for_lon
     mount.cluster.end_session_in_sleep();
     mount.cluster.go_away();
     let page = tokio::time::timeout(Duration::ZERO, mount.fs.read_pages(mapped, 0, 4096)).await;
-    assert_eq!(page.expect("it asks nobody").expect("read").concat(), b"One");
+    assert_eq!(
+        page.expect("it asks nobody").expect("read").concat(),
+        b"One"
+    );
     mount.fs.release(reader).await;
 }
 
@@ -80,12 +115,21 @@ async fn a_reader_around_the_page_cache_goes_on_at_its_end() {
     other.write(writing.handle, 0, "another").await;
     other.close(writing.handle).await;
     let direct = mount.open(ino, READ).await;
-    assert_eq!(direct.caching, Caching::Bypass, "the pages are those of the old version");
+    assert_eq!(
+        direct.caching,
+        Caching::Bypass,
+        "the pages are those of the old version"
+    );
     assert_eq!(mount.read(direct.handle).await, "another");
     let writing = other.open(ino, WRITE).await;
     other.write(writing.handle, 0, "another one").await;
     other.close(writing.handle).await;
-    let more = mount.fs.read(direct.handle, 7, 100).await.expect("read").concat();
+    let more = mount
+        .fs
+        .read(direct.handle, 7, 100)
+        .await
+        .expect("read")
+        .concat();
     assert_eq!(more, b" one");
     assert_eq!(mount.read(old.handle).await, "one\n");
     mount.close(old.handle).await;
@@ -108,7 +152,10 @@ async fn a_version_is_opened_once_for_all_its_readers() {
     let direct = [mount.open(ino, READ).await, mount.open(ino, READ).await];
     assert_eq!(opened(), 2);
     for reader in direct {
-        assert_eq!((reader.caching, mount.read(reader.handle).await), (Caching::Bypass, "two".into()));
+        assert_eq!(
+            (reader.caching, mount.read(reader.handle).await),
+            (Caching::Bypass, "two".into())
+        );
         mount.close(reader.handle).await;
     }
     assert_eq!(mount.read(old.handle).await, "one");
@@ -124,27 +171,90 @@ async fn who_opens_a_file_reads_all_that_was_appended_on_this_mount() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let writer = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
-    let append = async |text: &str| mount.fs.write(writer, WriteOffset::End, text.as_bytes()).await.expect("append");
+    let append = async |text: &str| {
+        mount
+            .fs
+            .write(writer, WriteOffset::End, text.as_bytes())
+            .await
+            .expect("append")
+    };
     append("\ntwo\n").await;
     let reader = mount.open(ino, READ).await.handle;
     assert_eq!(mount.read(reader).await, "one\ntwo\n");
-    assert_eq!(mount.size(ino, None).await, (8, false), "this is what fstat(2) tells");
-    let changed = async || mount.fs.getattr(ino, None).await.expect("getattr").attr.ctime_ns;
-    assert_eq!(changed().await, changed().await, "tar(1) compares it before and after it reads");
-    assert_eq!(mount.size(ino, Some(reader)).await, (8, false), "and this lseek(2)");
-    assert_eq!(mount.fs.seek(reader, 4, dfs_client::Seek::Data).await.expect("data"), 4);
+    assert_eq!(
+        mount.size(ino, None).await,
+        (8, false),
+        "this is what fstat(2) tells"
+    );
+    let changed = async || {
+        mount
+            .fs
+            .getattr(ino, None)
+            .await
+            .expect("getattr")
+            .attr
+            .ctime_ns
+    };
+    assert_eq!(
+        changed().await,
+        changed().await,
+        "tar(1) compares it before and after it reads"
+    );
+    assert_eq!(
+        mount.size(ino, Some(reader)).await,
+        (8, false),
+        "and this lseek(2)"
+    );
+    assert_eq!(
+        mount
+            .fs
+            .seek(reader, 4, dfs_client::Seek::Data)
+            .await
+            .expect("data"),
+        4
+    );
     // It goes on with what is published, and with what is appended to that.
     mount.fs.fsync(writer).await.expect("fsync");
     append("three\n").await;
-    assert_eq!(mount.fs.read(reader, 8, 100).await.expect("read").concat(), b"three\n");
+    assert_eq!(
+        mount.fs.read(reader, 8, 100).await.expect("read").concat(),
+        b"three\n"
+    );
     assert_eq!(mount.read(reader).await, "one\ntwo\nthree\n");
     let (_, copy) = mount.create("copy").await;
-    assert_eq!(mount.fs.copy_range((reader, 0), (copy, 0), 100).await.expect("what is published"), 8);
-    let rest = mount.fs.copy_range((reader, 8), (copy, 8), 100).await.expect_err("the kernel reads and writes it");
+    assert_eq!(
+        mount
+            .fs
+            .copy_range((reader, 0), (copy, 0), 100)
+            .await
+            .expect("what is published"),
+        8
+    );
+    let rest = mount
+        .fs
+        .copy_range((reader, 8), (copy, 8), 100)
+        .await
+        .expect_err("the kernel reads and writes it");
     assert_eq!(rest.errno(), libc::EOPNOTSUPP);
     mount.cluster.fail_reads(ErrorCode::Io);
-    assert_eq!(mount.fs.read(reader, 0, 100).await.expect("what is published").concat(), b"one\ntwo\n");
-    assert_eq!(mount.fs.read(reader, 8, 100).await.expect_err("this is not the end").errno(), libc::EIO);
+    assert_eq!(
+        mount
+            .fs
+            .read(reader, 0, 100)
+            .await
+            .expect("what is published")
+            .concat(),
+        b"one\ntwo\n"
+    );
+    assert_eq!(
+        mount
+            .fs
+            .read(reader, 8, 100)
+            .await
+            .expect_err("this is not the end")
+            .errno(),
+        libc::EIO
+    );
     mount.close(copy).await;
     mount.close(writer).await;
     mount.close(reader).await;
@@ -160,11 +270,21 @@ async fn who_opens_a_file_reads_nothing_of_it_that_is_being_written_anew() {
     assert_eq!(mount.read(early).await, "older");
     mount.write(writer, 0, "O").await;
     let late = mount.open(ino, READ).await.handle;
-    assert_eq!((mount.read(early).await, mount.read(late).await), ("old".into(), "old".into()));
+    assert_eq!(
+        (mount.read(early).await, mount.read(late).await),
+        ("old".into(), "old".into())
+    );
     mount.fs.fsync(writer).await.expect("fsync");
-    mount.fs.resize(ino, Some(writer), 0).await.expect("emptied");
+    mount
+        .fs
+        .resize(ino, Some(writer), 0)
+        .await
+        .expect("emptied");
     mount.write(writer, 0, "something new").await;
-    assert_eq!((mount.read(early).await, mount.read(late).await), ("old".into(), "old".into()));
+    assert_eq!(
+        (mount.read(early).await, mount.read(late).await),
+        ("old".into(), "old".into())
+    );
     let latest = mount.open(ino, READ).await.handle;
     assert_eq!(mount.read(latest).await, "Older");
     for handle in [writer, early, late, latest] {
@@ -195,8 +315,10 @@ async fn a_program_reads_what_it_is_writing_or_if_that_is_lost_what_was_there_be
     // The program is this one. A local file stands for its descriptor of the file on the mount.
     let local = tempfile::NamedTempFile::new().expect("tmp");
     let number = InodeId(local.as_file().metadata().expect("metadata").ino());
-    let ends: [fn(&Mount); 2] =
-        [|mount| mount.cluster.fail_publish(Some(ErrorCode::NoSpace)), |mount| mount.cluster.end_session()];
+    let ends: [fn(&Mount); 2] = [
+        |mount| mount.cluster.fail_publish(Some(ErrorCode::NoSpace)),
+        |mount| mount.cluster.end_session(),
+    ];
     for end in ends {
         let mount = Mount::new();
         let (major, minor) = caller::device_of(local.path());
@@ -206,7 +328,11 @@ async fn a_program_reads_what_it_is_writing_or_if_that_is_lost_what_was_there_be
         let writer = mount.open(ino, WRITE).await.handle;
         mount.write(writer, 0, "new").await;
         let again = async || {
-            let opened = mount.fs.open(ino, OpenMode::from_flags(READ, std::process::id())).await.expect("open");
+            let opened = mount
+                .fs
+                .open(ino, OpenMode::from_flags(READ, std::process::id()))
+                .await
+                .expect("open");
             mount.read(opened.handle).await
         };
         assert_eq!(again().await, "new");

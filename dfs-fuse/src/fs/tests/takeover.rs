@@ -20,13 +20,22 @@ impl Recorded {
     fn new() -> Self {
         let ledger = Ledger::new().expect("memory");
         let mut mount = Mount::new();
-        mount.fs = Fs::new(mount.cluster.clone(), mount.fs.options, HandoverLog::new(Some(Arc::clone(&ledger))));
+        mount.fs = Fs::new(
+            mount.cluster.clone(),
+            mount.fs.options,
+            HandoverLog::new(Some(Arc::clone(&ledger))),
+        );
         Self { mount, ledger }
     }
 
     /// The process dies, and another one takes over.
     fn die(&mut self) {
-        let file = File::from(self.ledger.descriptor().try_clone_to_owned().expect("a descriptor"));
+        let file = File::from(
+            self.ledger
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        );
         let (ledger, found) = Ledger::open(file).expect("whole");
         ledger.take_over();
         let log = HandoverLog::new(Some(Arc::clone(&ledger)));
@@ -45,8 +54,16 @@ async fn df_answers_although_no_process_after_the_first_has_reached_the_cluster(
     recorded.mount.cluster.go_away();
     for _ in 0..2 {
         recorded.die();
-        let root = recorded.mount.fs.getattr(InodeId::ROOT, None).await.expect("root");
-        assert_eq!((root.attr.kind, root.attr.mode, root.ttl), (FileKind::Directory, 0o755, Duration::ZERO));
+        let root = recorded
+            .mount
+            .fs
+            .getattr(InodeId::ROOT, None)
+            .await
+            .expect("root");
+        assert_eq!(
+            (root.attr.kind, root.attr.mode, root.ttl),
+            (FileKind::Directory, 0o755, Duration::ZERO)
+        );
         assert_eq!(recorded.mount.fs.statfs().await.capacity_bytes, 1000);
     }
 }
@@ -55,7 +72,8 @@ async fn df_answers_although_no_process_after_the_first_has_reached_the_cluster(
 async fn a_removed_file_that_was_open_for_writing_is_read_in_the_next_process() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
-    let (unwritten, written) = (mount.file("a", "one").await, mount.file("b", "old").await);
+    let unwritten = mount.file("a", "one").await;
+    let written = mount.file("b", "old").await;
     let first = mount.open(unwritten, libc::O_RDWR).await.handle;
     let second = mount.open(written, libc::O_RDWR).await.handle;
     mount.write(second, 0, "new").await;
@@ -80,27 +98,43 @@ async fn a_file_opened_before_its_first_publication_is_read_after_its_removal() 
         let mount = &recorded.mount;
         let (ino, writer) = mount.create("here-document").await;
         mount.write(writer, 0, "text").await;
-        let [first, second] = [mount.open(ino, READ).await.handle, mount.open(ino, READ).await.handle];
+        let [first, second] = [
+            mount.open(ino, READ).await.handle,
+            mount.open(ino, READ).await.handle,
+        ];
         mount.fs.flush(writer, NOBODY).await.expect("flush");
         // The kernel sends the RELEASE of a closed file later, and does not wait for it.
         if is_removed_first {
-            mount.fs.unlink(InodeId::ROOT, b"here-document").await.expect("unlink");
+            mount
+                .fs
+                .unlink(InodeId::ROOT, b"here-document")
+                .await
+                .expect("unlink");
             mount.fs.release(writer).await;
         } else {
             mount.fs.release(writer).await;
-            mount.fs.unlink(InodeId::ROOT, b"here-document").await.expect("unlink");
+            mount
+                .fs
+                .unlink(InodeId::ROOT, b"here-document")
+                .await
+                .expect("unlink");
         }
         assert_eq!(mount.read(first).await, "text");
         readers.push(second);
     }
     recorded.die();
     for reader in readers {
-        assert_eq!(recorded.mount.read(reader).await, "text", "in the next process");
+        assert_eq!(
+            recorded.mount.read(reader).await,
+            "text",
+            "in the next process"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_until_it_locks_the_file() {
+async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_until_it_locks_the_file()
+ {
     let mut recorded = Recorded::new();
     let other = Mount::of(&recorded.mount.cluster);
     let ino = recorded.mount.file("f", "old and long").await;
@@ -109,13 +143,33 @@ async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_u
     other.replace(ino, "new").await;
     for _ in 0..2 {
         recorded.die();
-        assert_eq!(recorded.mount.read(both).await, "old and long", "no mixture");
+        assert_eq!(
+            recorded.mount.read(both).await,
+            "old and long",
+            "no mixture"
+        );
     }
     recorded.die();
-    let request = LockRequest { class: Class::Whole, owner: 1, kind: Kind::Exclusive, start: 0, end: 9, pid: 0 };
+    let request = LockRequest {
+        class: Class::Whole,
+        owner: 1,
+        kind: Kind::Exclusive,
+        start: 0,
+        end: 9,
+        pid: 0,
+    };
     for _ in 0..2 {
-        recorded.mount.fs.lock(both, ino, request, false, &AtomicBool::new(false)).await.expect("free");
-        assert_eq!(recorded.mount.read(both).await, "new", "who locks a file gets the latest version");
+        recorded
+            .mount
+            .fs
+            .lock(both, ino, request, false, &AtomicBool::new(false))
+            .await
+            .expect("free");
+        assert_eq!(
+            recorded.mount.read(both).await,
+            "new",
+            "who locks a file gets the latest version"
+        );
         recorded.die();
     }
     assert_eq!(recorded.mount.read(both).await, "new", "and keeps it");
@@ -133,13 +187,41 @@ async fn a_program_goes_on_with_its_version_although_names_are_removed() {
     assert_eq!(recorded.mount.read(both).await, "old and long");
     other.replace(ino, "new").await;
     // Before a name is removed, the cluster is told of all writers.
-    recorded.mount.fs.unlink(InodeId::ROOT, b"x").await.expect("unlink");
+    recorded
+        .mount
+        .fs
+        .unlink(InodeId::ROOT, b"x")
+        .await
+        .expect("unlink");
     recorded.die();
-    recorded.mount.fs.unlink(InodeId::ROOT, b"y").await.expect("unlink");
-    assert_eq!(recorded.mount.read(both).await, "old and long", "no mixture");
-    recorded.mount.fs.unlink(InodeId::ROOT, b"z").await.expect("unlink");
-    assert_eq!(recorded.mount.read(both).await, "old and long", "still the same");
-    recorded.mount.fs.write(both, WriteOffset::At(0), b"more").await.expect_err("it would make a mixture");
+    recorded
+        .mount
+        .fs
+        .unlink(InodeId::ROOT, b"y")
+        .await
+        .expect("unlink");
+    assert_eq!(
+        recorded.mount.read(both).await,
+        "old and long",
+        "no mixture"
+    );
+    recorded
+        .mount
+        .fs
+        .unlink(InodeId::ROOT, b"z")
+        .await
+        .expect("unlink");
+    assert_eq!(
+        recorded.mount.read(both).await,
+        "old and long",
+        "still the same"
+    );
+    recorded
+        .mount
+        .fs
+        .write(both, WriteOffset::At(0), b"more")
+        .await
+        .expect_err("it would make a mixture");
 }
 
 #[tokio::test]
@@ -147,13 +229,34 @@ async fn who_locks_a_file_reads_the_latest_version_through_all_its_handles() {
     let mut recorded = Recorded::new();
     let other = Mount::of(&recorded.mount.cluster);
     let ino = recorded.mount.file("f", "old and long").await;
-    let [locked, read] =
-        [recorded.mount.open(ino, libc::O_RDWR).await.handle, recorded.mount.open(ino, libc::O_RDWR).await.handle];
-    assert_eq!((recorded.mount.read(locked).await, recorded.mount.read(read).await).0, "old and long");
+    let [locked, read] = [
+        recorded.mount.open(ino, libc::O_RDWR).await.handle,
+        recorded.mount.open(ino, libc::O_RDWR).await.handle,
+    ];
+    assert_eq!(
+        (
+            recorded.mount.read(locked).await,
+            recorded.mount.read(read).await
+        )
+            .0,
+        "old and long"
+    );
     other.replace(ino, "new").await;
     recorded.die();
-    let request = LockRequest { class: Class::Whole, owner: 1, kind: Kind::Exclusive, start: 0, end: 9, pid: 0 };
-    recorded.mount.fs.lock(locked, ino, request, false, &AtomicBool::new(false)).await.expect("free");
+    let request = LockRequest {
+        class: Class::Whole,
+        owner: 1,
+        kind: Kind::Exclusive,
+        start: 0,
+        end: 9,
+        pid: 0,
+    };
+    recorded
+        .mount
+        .fs
+        .lock(locked, ino, request, false, &AtomicBool::new(false))
+        .await
+        .expect("free");
     assert_eq!(recorded.mount.read(read).await, "new");
 }
 
@@ -184,11 +287,28 @@ async fn who_has_locked_or_synced_a_file_reads_the_latest_version_also_in_the_ne
         let both = recorded.mount.open(ino, libc::O_RDWR).await.handle;
         assert_eq!(recorded.mount.read(both).await, "old and long");
         // Gives the file a writer.
-        recorded.mount.fs.unlink(InodeId::ROOT, b"x").await.expect("unlink");
+        recorded
+            .mount
+            .fs
+            .unlink(InodeId::ROOT, b"x")
+            .await
+            .expect("unlink");
         other.replace(ino, "new").await;
-        let request = LockRequest { class: Class::Whole, owner: 1, kind: Kind::Exclusive, start: 0, end: 9, pid: 0 };
+        let request = LockRequest {
+            class: Class::Whole,
+            owner: 1,
+            kind: Kind::Exclusive,
+            start: 0,
+            end: 9,
+            pid: 0,
+        };
         if is_locked {
-            recorded.mount.fs.lock(both, ino, request, false, &AtomicBool::new(false)).await.expect("free");
+            recorded
+                .mount
+                .fs
+                .lock(both, ino, request, false, &AtomicBool::new(false))
+                .await
+                .expect("free");
         } else {
             recorded.mount.fs.fsync(both).await.expect("nothing to do");
         }
@@ -206,8 +326,10 @@ async fn who_appends_goes_on_and_learns_once_of_the_lines_that_were_lost() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "one ").await;
-    let [synced, closed] =
-        [mount.open(ino, WRITE | libc::O_APPEND).await.handle, mount.open(ino, WRITE | libc::O_APPEND).await.handle];
+    let [synced, closed] = [
+        mount.open(ino, WRITE | libc::O_APPEND).await.handle,
+        mount.open(ino, WRITE | libc::O_APPEND).await.handle,
+    ];
     let other = mount.open(ino, WRITE).await.handle;
     mount.append(synced, "lost ").await;
     // The second time, nothing was written since.
@@ -216,14 +338,28 @@ async fn who_appends_goes_on_and_learns_once_of_the_lines_that_were_lost() {
     let mount = &recorded.mount;
     mount.append(synced, "two ").await;
     mount.fs.fsync(synced).await.expect_err("a line is missing");
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"one two "[..]));
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"one two "[..])
+    );
     recorded.die();
     let mount = &recorded.mount;
     mount.fs.fsync(synced).await.expect("the program knows it");
     mount.append(closed, "three").await;
-    mount.fs.flush(closed, NOBODY).await.expect_err("a line is missing");
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"one two three"[..]));
-    mount.fs.write(other, WriteOffset::At(0), b"O").await.expect_err("it may have written what is lost");
+    mount
+        .fs
+        .flush(closed, NOBODY)
+        .await
+        .expect_err("a line is missing");
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"one two three"[..])
+    );
+    mount
+        .fs
+        .write(other, WriteOffset::At(0), b"O")
+        .await
+        .expect_err("it may have written what is lost");
 }
 
 #[tokio::test]
@@ -231,15 +367,37 @@ async fn nobody_learns_twice_of_the_same_loss() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "one ").await;
-    let [synced, closed] =
-        [mount.open(ino, WRITE | libc::O_APPEND).await.handle, mount.open(ino, WRITE | libc::O_APPEND).await.handle];
+    let [synced, closed] = [
+        mount.open(ino, WRITE | libc::O_APPEND).await.handle,
+        mount.open(ino, WRITE | libc::O_APPEND).await.handle,
+    ];
     mount.append(synced, "lost").await;
     recorded.die();
-    recorded.mount.fs.fsync(synced).await.expect_err("a line is missing");
-    recorded.mount.fs.flush(closed, NOBODY).await.expect_err("a line is missing");
+    recorded
+        .mount
+        .fs
+        .fsync(synced)
+        .await
+        .expect_err("a line is missing");
+    recorded
+        .mount
+        .fs
+        .flush(closed, NOBODY)
+        .await
+        .expect_err("a line is missing");
     recorded.die();
-    recorded.mount.fs.fsync(synced).await.expect("the program knows it");
-    recorded.mount.fs.flush(closed, NOBODY).await.expect("the program knows it");
+    recorded
+        .mount
+        .fs
+        .fsync(synced)
+        .await
+        .expect("the program knows it");
+    recorded
+        .mount
+        .fs
+        .flush(closed, NOBODY)
+        .await
+        .expect("the program knows it");
 }
 
 #[tokio::test]
@@ -247,15 +405,22 @@ async fn who_appends_to_other_changes_that_were_lost_cannot_go_on() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "old").await;
-    let (emptied, (_, new)) =
-        (mount.open(ino, WRITE | libc::O_APPEND | libc::O_TRUNC).await, mount.create_with("new", libc::O_APPEND).await);
+    let emptied = mount
+        .open(ino, WRITE | libc::O_APPEND | libc::O_TRUNC)
+        .await;
+    let (_, new) = mount.create_with("new", libc::O_APPEND).await;
     let handles = [emptied.handle, new];
     for handle in handles {
         mount.append(handle, "lost").await;
     }
     recorded.die();
     for handle in handles {
-        recorded.mount.fs.write(handle, WriteOffset::End, b"more").await.expect_err("its start is missing");
+        recorded
+            .mount
+            .fs
+            .write(handle, WriteOffset::End, b"more")
+            .await
+            .expect_err("its start is missing");
     }
 }
 
@@ -264,16 +429,47 @@ async fn a_write_that_failed_is_not_forgotten_by_the_next_process() {
     let mut recorded = Recorded::new();
     let ino = recorded.mount.file("f", "old").await;
     let failed = recorded.mount.open(ino, libc::O_RDWR).await.handle;
-    recorded.mount.cluster.fail_open_writer(Some(ErrorCode::TimedOut));
-    recorded.mount.fs.write(failed, WriteOffset::At(3), b"lost").await.expect_err("no writer");
+    recorded
+        .mount
+        .cluster
+        .fail_open_writer(Some(ErrorCode::TimedOut));
+    recorded
+        .mount
+        .fs
+        .write(failed, WriteOffset::At(3), b"lost")
+        .await
+        .expect_err("no writer");
     recorded.mount.cluster.fail_open_writer(None);
-    recorded.mount.fs.fsync(failed).await.expect_err("it is told");
+    recorded
+        .mount
+        .fs
+        .fsync(failed)
+        .await
+        .expect_err("it is told");
     for _ in 0..2 {
         recorded.die();
-        recorded.mount.fs.write(failed, WriteOffset::End, b"more").await.expect_err("something is missing");
-        recorded.mount.fs.fsync(failed).await.expect_err("it is told again");
-        recorded.mount.fs.flush(failed, NOBODY).await.expect_err("and by close");
+        recorded
+            .mount
+            .fs
+            .write(failed, WriteOffset::End, b"more")
+            .await
+            .expect_err("something is missing");
+        recorded
+            .mount
+            .fs
+            .fsync(failed)
+            .await
+            .expect_err("it is told again");
+        recorded
+            .mount
+            .fs
+            .flush(failed, NOBODY)
+            .await
+            .expect_err("and by close");
     }
     recorded.mount.fs.release(failed).await;
-    assert_eq!(recorded.mount.cluster.content("f").as_deref(), Some(&b"old"[..]));
+    assert_eq!(
+        recorded.mount.cluster.content("f").as_deref(),
+        Some(&b"old"[..])
+    );
 }

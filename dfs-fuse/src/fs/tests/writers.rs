@@ -7,8 +7,14 @@ use dfs_common::lock::{Class, Kind};
 
 use super::{super::ranges::Allocate, changers::Process, *};
 
-const LOCK: LockRequest =
-    LockRequest { class: Class::Whole, owner: 1, kind: Kind::Exclusive, start: 0, end: 9, pid: 0 };
+const LOCK: LockRequest = LockRequest {
+    class: Class::Whole,
+    owner: 1,
+    kind: Kind::Exclusive,
+    start: 0,
+    end: 9,
+    pid: 0,
+};
 
 /// Two mounts of one cluster.
 struct Two {
@@ -19,7 +25,10 @@ struct Two {
 impl Two {
     fn new() -> Self {
         let here = Mount::new();
-        Self { there: Mount::of(&here.cluster), here }
+        Self {
+            there: Mount::of(&here.cluster),
+            here,
+        }
     }
 
     /// Replaces the content of a file through the other mount.
@@ -41,19 +50,37 @@ impl Two {
     }
 
     async fn try_lock(&self, ino: InodeId, handle: u64) -> Result<(), Error> {
-        self.here.fs.lock(handle, ino, LOCK, false, &AtomicBool::new(false)).await
+        self.here
+            .fs
+            .lock(handle, ino, LOCK, false, &AtomicBool::new(false))
+            .await
     }
 
     async fn append(&self, handle: u64, text: &str) {
-        self.here.fs.write(handle, WriteOffset::End, text.as_bytes()).await.expect("appended");
+        self.here
+            .fs
+            .write(handle, WriteOffset::End, text.as_bytes())
+            .await
+            .expect("appended");
     }
 
     /// Checks that a write is refused, and told by each close until the next sync.
     async fn refuses(&self, ino: InodeId, handle: u64) {
-        let errno = |outcome: Result<(), Error>| outcome.expect_err("it has read another version").errno();
+        let errno =
+            |outcome: Result<(), Error>| outcome.expect_err("it has read another version").errno();
         let fs = &self.here.fs;
-        assert_eq!(errno(fs.write(handle, WriteOffset::At(1), b"x").await), libc::ESTALE);
-        assert_eq!(errno(fs.write_at_once(handle, WriteOffset::At(1), b"x").await.expect("at once")), libc::ESTALE);
+        assert_eq!(
+            errno(fs.write(handle, WriteOffset::At(1), b"x").await),
+            libc::ESTALE
+        );
+        assert_eq!(
+            errno(
+                fs.write_at_once(handle, WriteOffset::At(1), b"x")
+                    .await
+                    .expect("at once")
+            ),
+            libc::ESTALE
+        );
         assert_eq!(errno(fs.resize(ino, Some(handle), 2).await), libc::ESTALE);
         assert_eq!(errno(fs.flush(handle, NOBODY).await), libc::ESTALE);
         assert_eq!(errno(fs.fsync(handle).await), libc::ESTALE);
@@ -76,7 +103,11 @@ async fn who_opens_for_writing_goes_on_from_the_latest_version_whatever_others_h
     two.here.close(appending).await;
     assert_eq!(two.content(), "One\ntwo\nthree");
     two.publish_there(ino, "12345").await;
-    two.here.fs.setattr(ino, None, Some(4), SetAttr::default()).await.expect("truncate by path");
+    two.here
+        .fs
+        .setattr(ino, None, Some(4), SetAttr::default())
+        .await
+        .expect("truncate by path");
     assert_eq!(two.content(), "1234");
     two.here.close(daemon).await;
     assert!(two.here.fs.inodes.get(ino).is_none());
@@ -117,7 +148,11 @@ async fn who_has_read_another_version_can_append_and_replace_everything() {
     assert_eq!(two.here.read(daemon).await, "two+");
     two.publish_there(ino, "three").await;
     two.here.close(two.here.open(ino, WRITE).await.handle).await;
-    two.here.fs.setattr(ino, Some(daemon), Some(0), SetAttr::default()).await.expect("ftruncate");
+    two.here
+        .fs
+        .setattr(ino, Some(daemon), Some(0), SetAttr::default())
+        .await
+        .expect("ftruncate");
     two.here.write(daemon, 0, "four").await;
     two.here.close(daemon).await;
     assert_eq!(two.content(), "four");
@@ -129,7 +164,11 @@ async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
-    let reader = two.here.open(two.here.file("g", "1").await, libc::O_RDWR).await.handle;
+    let reader = two
+        .here
+        .open(two.here.file("g", "1").await, libc::O_RDWR)
+        .await
+        .handle;
     two.publish_there(ino, "two").await;
     two.lock(ino, daemon).await;
     assert_eq!(two.here.read(daemon).await, "two");
@@ -137,7 +176,13 @@ async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
     two.here.close(daemon).await;
     assert_eq!(two.content(), "Two");
     // Nobody writes this file here, so there is no writer.
-    let other = two.here.cluster.lookup(InodeId::ROOT, b"g").await.expect("found").ino;
+    let other = two
+        .here
+        .cluster
+        .lookup(InodeId::ROOT, b"g")
+        .await
+        .expect("found")
+        .ino;
     assert_eq!(two.here.read(reader).await, "1");
     two.publish_there(other, "2").await;
     two.lock(other, reader).await;
@@ -152,8 +197,13 @@ async fn who_has_lost_a_lock_gets_no_other_one_for_what_it_has_read_under_it() {
     let two = Two::new();
     let written = two.here.file("f", "one").await;
     let only_read = two.here.file("g", "one").await;
-    let handles =
-        [(written, two.daemon(written).await), (only_read, two.here.open(only_read, libc::O_RDWR).await.handle)];
+    let handles = [
+        (written, two.daemon(written).await),
+        (
+            only_read,
+            two.here.open(only_read, libc::O_RDWR).await.handle,
+        ),
+    ];
     for (ino, handle) in handles {
         two.lock(ino, handle).await;
         two.here.read(handle).await;
@@ -162,7 +212,10 @@ async fn who_has_lost_a_lock_gets_no_other_one_for_what_it_has_read_under_it() {
         two.publish_there(ino, "two").await;
         // A read may replace the writer of the ended session.
         two.here.read(handle).await;
-        let refused = two.try_lock(ino, handle).await.expect_err("it would go on with what it has read");
+        let refused = two
+            .try_lock(ino, handle)
+            .await
+            .expect_err("it would go on with what it has read");
         assert_eq!(refused.errno(), libc::ESTALE);
         two.here.fs.unlock(ino, LOCK).await;
         two.lock(ino, handle).await;
@@ -196,14 +249,23 @@ async fn what_a_killed_process_has_left_does_not_replace_a_later_version() {
     let killed = async || {
         let killed = two.here.open(ino, libc::O_RDWR).await.handle;
         two.here.write(killed, 0, "?").await;
-        two.here.fs.inodes.get(ino).expect("open").set_killed(Some(killed));
+        two.here
+            .fs
+            .inodes
+            .get(ino)
+            .expect("open")
+            .set_killed(Some(killed));
         two.here.fs.release(killed).await;
     };
     killed().await;
     two.publish_there(ino, "two").await;
     two.lock(ino, survivor).await;
     assert_eq!(two.here.read(survivor).await, "two");
-    two.here.fs.publish_locked(survivor).await.expect("unlocked");
+    two.here
+        .fs
+        .publish_locked(survivor)
+        .await
+        .expect("unlocked");
     assert_eq!(two.content(), "two");
     killed().await;
     two.publish_there(ino, "three").await;
@@ -224,11 +286,25 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
     let ino = mount.file("f", "one").await;
     let survivor = mount.open(ino, libc::O_RDWR).await.handle;
     let lock = async |handle, class, owner| {
-        let request = LockRequest { class, owner, ..LOCK };
-        mount.fs.lock(handle, ino, request, false, &AtomicBool::new(false)).await.expect("locked");
+        let request = LockRequest {
+            class,
+            owner,
+            ..LOCK
+        };
+        mount
+            .fs
+            .lock(handle, ino, request, false, &AtomicBool::new(false))
+            .await
+            .expect("locked");
     };
     let write = async |handle, owner, text| {
-        mount.fs.note_changer(handle, Process { owner: Some(owner), thread: 0 });
+        mount.fs.note_changer(
+            handle,
+            Process {
+                owner: Some(owner),
+                thread: 0,
+            },
+        );
         mount.write(handle, 0, text).await;
     };
     for class in [Class::Whole, Class::Record] {
@@ -236,7 +312,12 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
         lock(killed, class, 7).await;
         write(killed, 7, "?").await;
         assert_eq!(mount.read(survivor).await, "?ne");
-        mount.fs.inodes.get(ino).expect("open").set_killed(Some(killed));
+        mount
+            .fs
+            .inodes
+            .get(ino)
+            .expect("open")
+            .set_killed(Some(killed));
         // Record locks end when the process closes the file, the others when the handle is released.
         match class {
             Class::Record => mount.fs.unlock_records(ino, 7).await,
@@ -253,7 +334,12 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
     write(shared, 6, "O").await;
     lock(shared, Class::Record, 7).await;
     write(shared, 7, "On").await;
-    mount.fs.inodes.get(ino).expect("open").set_killed(Some(shared));
+    mount
+        .fs
+        .inodes
+        .get(ino)
+        .expect("open")
+        .set_killed(Some(shared));
     mount.fs.unlock_records(ino, 7).await;
     lock(survivor, Class::Record, 8).await;
     assert_eq!(mount.read(survivor).await, "One");
@@ -271,7 +357,10 @@ async fn a_refused_write_is_told_by_close_and_fsync_even_after_an_unlock_and_ano
     let second = two.here.open(ino, WRITE).await.handle;
     let errno = |outcome: Result<(), Error>| outcome.expect_err("a write was refused").errno();
     let fs = &two.here.fs;
-    assert_eq!(errno(fs.write(careless, WriteOffset::At(1), b"x").await), libc::ESTALE);
+    assert_eq!(
+        errno(fs.write(careless, WriteOffset::At(1), b"x").await),
+        libc::ESTALE
+    );
     fs.publish_locked(careless).await.expect("unlocked");
     two.lock(ino, careless).await;
     two.here.write(careless, 0, "T").await;
@@ -287,8 +376,8 @@ async fn a_refused_write_is_told_by_close_and_fsync_even_after_an_unlock_and_ano
 async fn the_first_write_does_not_mix_what_was_read_with_a_later_version() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
-    let (reading, blind) =
-        (two.here.open(ino, libc::O_RDWR).await.handle, two.here.open(ino, libc::O_RDWR).await.handle);
+    let reading = two.here.open(ino, libc::O_RDWR).await.handle;
+    let blind = two.here.open(ino, libc::O_RDWR).await.handle;
     assert_eq!(two.here.read(reading).await, "one");
     two.publish_there(ino, "two").await;
     two.refuses(ino, reading).await;
@@ -308,19 +397,30 @@ async fn the_first_change_after_the_machine_has_slept_is_not_lost() {
     let daemon = mount.open(ino, WRITE).await.handle;
     let synced = async |content: &str| {
         mount.fs.fsync(daemon).await.expect("fsync");
-        assert_eq!(mount.cluster.content("log").as_deref(), Some(content.as_bytes()));
+        assert_eq!(
+            mount.cluster.content("log").as_deref(),
+            Some(content.as_bytes())
+        );
     };
     mount.write(daemon, 0, "one").await;
     synced("one").await;
     mount.cluster.end_session_in_sleep();
     assert!(
-        mount.fs.write_at_once(daemon, WriteOffset::End, b"x").await.is_none(),
+        mount
+            .fs
+            .write_at_once(daemon, WriteOffset::End, b"x")
+            .await
+            .is_none(),
         "the cluster has to be asked first"
     );
     mount.write(daemon, 3, "two").await;
     synced("onetwo").await;
     mount.cluster.end_session_in_sleep();
-    mount.fs.setattr(ino, Some(daemon), Some(3), SetAttr::default()).await.expect("ftruncate");
+    mount
+        .fs
+        .setattr(ino, Some(daemon), Some(3), SetAttr::default())
+        .await
+        .expect("ftruncate");
     synced("one").await;
     mount.cluster.end_session_in_sleep();
     mount.replace(ino, "three").await;
@@ -343,7 +443,9 @@ async fn what_is_written_while_a_publication_is_answered_belongs_to_the_next_one
     synced.expect("fsync");
     let inode = mount.fs.inodes.get(ino).expect("open");
     let slot = inode.slot().await;
-    let left = inode.unpublished(slot.as_ref().expect("a writer")).expect("something is left");
+    let left = inode
+        .unpublished(slot.as_ref().expect("a writer"))
+        .expect("something is left");
     assert!(!left.is_untouched && left.set.mtime.is_some(), "{left:?}");
     drop(slot);
     mount.close(handle).await;
@@ -370,11 +472,15 @@ async fn thousands_of_files_are_kept_for_their_writers_together() {
 #[tokio::test]
 async fn what_is_written_and_what_the_cluster_changes_have_times_of_one_clock() {
     let mount = Mount::new();
-    let (a, b) = (mount.file("a", "").await, mount.file("b", "").await);
+    let a = mount.file("a", "").await;
+    let b = mount.file("b", "").await;
     let mtime = |ino| mount.cluster.attr(ino).mtime_ns;
     for _ in 0..3 {
         mount.replace(a, "written").await;
-        let now = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+        let now = SetAttr {
+            mtime: Some(SetTime::Now),
+            ..SetAttr::default()
+        };
         mount.fs.setattr(b, None, None, now).await.expect("touch");
         assert!(mtime(a) < mtime(b), "{} and {}", mtime(a), mtime(b));
         mount.replace(a, "again").await;
@@ -385,7 +491,15 @@ async fn what_is_written_and_what_the_cluster_changes_have_times_of_one_clock() 
 /// Writes through `handle` while no writer can be opened.
 async fn fail_to_write(mount: &Mount, handle: u64, place: WriteOffset) {
     mount.cluster.fail_open_writer(Some(ErrorCode::TimedOut));
-    assert_eq!(mount.fs.write(handle, place, b"lost").await.expect_err("no writer").errno(), libc::EIO);
+    assert_eq!(
+        mount
+            .fs
+            .write(handle, place, b"lost")
+            .await
+            .expect_err("no writer")
+            .errno(),
+        libc::EIO
+    );
     mount.cluster.fail_open_writer(None);
 }
 
@@ -393,9 +507,21 @@ async fn tells_failure(mount: &Mount, handle: u64) {
     let errno = |outcome: Result<(), Error>| outcome.expect_err("something is missing").errno();
     for _ in 0..2 {
         for place in [WriteOffset::At(4), WriteOffset::End, WriteOffset::Mapped(0)] {
-            assert_eq!(errno(mount.fs.write(handle, place, b"more").await), libc::EIO);
+            assert_eq!(
+                errno(mount.fs.write(handle, place, b"more").await),
+                libc::EIO
+            );
         }
-        assert_eq!(errno(mount.fs.write_at_once(handle, WriteOffset::End, b"more").await.expect("at once")), libc::EIO);
+        assert_eq!(
+            errno(
+                mount
+                    .fs
+                    .write_at_once(handle, WriteOffset::End, b"more")
+                    .await
+                    .expect("at once")
+            ),
+            libc::EIO
+        );
         assert_eq!(errno(mount.fs.fsync(handle).await), libc::EIO);
         assert_eq!(errno(mount.fs.flush(handle, NOBODY).await), libc::EIO);
     }
@@ -406,23 +532,41 @@ async fn a_handle_whose_first_write_has_failed_fails_until_it_is_closed_or_the_f
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     for (place, content) in [(WriteOffset::At(0), "old+"), (WriteOffset::At(3), "old++")] {
-        let [failed, other] = [mount.open(ino, libc::O_RDWR).await.handle, mount.open(ino, WRITE).await.handle];
+        let [failed, other] = [
+            mount.open(ino, libc::O_RDWR).await.handle,
+            mount.open(ino, WRITE).await.handle,
+        ];
         fail_to_write(&mount, failed, place).await;
         tells_failure(&mount, failed).await;
-        mount.fs.write(other, WriteOffset::End, b"+").await.expect("nothing is missing here");
+        mount
+            .fs
+            .write(other, WriteOffset::End, b"+")
+            .await
+            .expect("nothing is missing here");
         mount.close(other).await;
         tells_failure(&mount, failed).await;
         assert_eq!(mount.read(failed).await, content);
         mount.fs.release(failed).await;
-        assert_eq!(mount.cluster.content("f").as_deref(), Some(content.as_bytes()));
+        assert_eq!(
+            mount.cluster.content("f").as_deref(),
+            Some(content.as_bytes())
+        );
     }
 
     let failed = mount.open(ino, WRITE).await.handle;
     mount.cluster.fail_open_writer(Some(ErrorCode::TimedOut));
-    mount.fs.resize(ino, Some(failed), 1).await.expect_err("no writer");
+    mount
+        .fs
+        .resize(ino, Some(failed), 1)
+        .await
+        .expect_err("no writer");
     mount.cluster.fail_open_writer(None);
     tells_failure(&mount, failed).await;
-    mount.fs.resize(ino, Some(failed), 0).await.expect("emptied");
+    mount
+        .fs
+        .resize(ino, Some(failed), 0)
+        .await
+        .expect("emptied");
     mount.write(failed, 0, "new").await;
     mount.close(failed).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"new"[..]));
@@ -434,16 +578,35 @@ async fn a_log_goes_on_after_a_failed_append_which_is_told_once_more() {
     let ino = mount.file("log", "one").await;
     let log = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
     fail_to_write(&mount, log, WriteOffset::End).await;
-    assert_eq!(mount.fs.fsync(log).await.expect_err("a line is missing").errno(), libc::EIO);
+    assert_eq!(
+        mount
+            .fs
+            .fsync(log)
+            .await
+            .expect_err("a line is missing")
+            .errno(),
+        libc::EIO
+    );
     mount.append(log, "two").await;
     mount.fs.fsync(log).await.expect("it was told");
     // Most programs do not sync their log.
     mount.cluster.end_session();
     fail_to_write(&mount, log, WriteOffset::End).await;
     mount.append(log, "three").await;
-    assert_eq!(mount.fs.flush(log, NOBODY).await.expect_err("a line is missing").errno(), libc::EIO);
+    assert_eq!(
+        mount
+            .fs
+            .flush(log, NOBODY)
+            .await
+            .expect_err("a line is missing")
+            .errno(),
+        libc::EIO
+    );
     mount.close(log).await;
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"onetwothree"[..]));
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"onetwothree"[..])
+    );
 }
 
 #[tokio::test]
@@ -453,12 +616,27 @@ async fn a_log_goes_on_after_an_append_before_which_its_mode_could_not_be_checke
     let log = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
     mount.append(log, "two").await;
     mount.cluster.fail_getattr(Some(ErrorCode::TimedOut));
-    mount.fs.drop_set_id(log, WriteOffset::End).await.expect_err("whether it has such bits is not known");
+    mount
+        .fs
+        .drop_set_id(log, WriteOffset::End)
+        .await
+        .expect_err("whether it has such bits is not known");
     mount.cluster.fail_getattr(None);
-    assert_eq!(mount.fs.fsync(log).await.expect_err("a line is missing").errno(), libc::EIO);
+    assert_eq!(
+        mount
+            .fs
+            .fsync(log)
+            .await
+            .expect_err("a line is missing")
+            .errno(),
+        libc::EIO
+    );
     mount.append(log, "three").await;
     mount.fs.fsync(log).await.expect("it was told");
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"onetwothree"[..]));
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"onetwothree"[..])
+    );
     mount.close(log).await;
 }
 
@@ -466,7 +644,8 @@ async fn a_log_goes_on_after_an_append_before_which_its_mode_could_not_be_checke
 async fn a_lost_page_is_told_to_all_who_may_have_changed_it() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
-    let (first, second) = (mount.open(ino, libc::O_RDWR).await.handle, mount.open(ino, libc::O_RDWR).await.handle);
+    let first = mount.open(ino, libc::O_RDWR).await.handle;
+    let second = mount.open(ino, libc::O_RDWR).await.handle;
     fail_to_write(&mount, second, WriteOffset::Mapped(0)).await;
     tells_failure(&mount, first).await;
     mount.fs.release(second).await;
@@ -478,16 +657,26 @@ async fn a_lost_page_is_told_to_all_who_may_have_changed_it() {
 async fn a_change_that_fails_after_the_session_has_ended_is_told_only_to_who_made_it() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
-    let [daemon, failed] = [mount.open(ino, WRITE).await.handle, mount.open(ino, WRITE).await.handle];
+    let [daemon, failed] = [
+        mount.open(ino, WRITE).await.handle,
+        mount.open(ino, WRITE).await.handle,
+    ];
     mount.write(daemon, 3, "two").await;
     mount.fs.fsync(daemon).await.expect("fsync");
     mount.cluster.end_session();
     fail_to_write(&mount, failed, WriteOffset::At(6)).await;
-    mount.fs.write(daemon, WriteOffset::End, b"three").await.expect("it has lost nothing");
+    mount
+        .fs
+        .write(daemon, WriteOffset::End, b"three")
+        .await
+        .expect("it has lost nothing");
     tells_failure(&mount, failed).await;
     mount.fs.release(failed).await;
     mount.close(daemon).await;
-    assert_eq!(mount.cluster.content("log").as_deref(), Some(&b"onetwothree"[..]));
+    assert_eq!(
+        mount.cluster.content("log").as_deref(),
+        Some(&b"onetwothree"[..])
+    );
 }
 
 #[tokio::test]
@@ -496,10 +685,17 @@ async fn what_a_living_program_has_stored_through_a_mapping_is_not_lost_with_a_k
     for (is_killed_first, has_killed_written) in [(true, false), (true, true), (false, false)] {
         let mount = Mount::new();
         let ino = mount.file("f", "one").await;
-        let [mapped, killed] = [mount.open(ino, libc::O_RDWR).await.handle, mount.open(ino, WRITE).await.handle];
+        let [mapped, killed] = [
+            mount.open(ino, libc::O_RDWR).await.handle,
+            mount.open(ino, WRITE).await.handle,
+        ];
         // The program closes its descriptor, and keeps the mapping.
         mount.fs.flush(mapped, NOBODY).await.expect("flush");
-        mount.fs.write(mapped, WriteOffset::Mapped(0), b"O").await.expect("written back");
+        mount
+            .fs
+            .write(mapped, WriteOffset::Mapped(0), b"O")
+            .await
+            .expect("written back");
         if has_killed_written {
             mount.write(killed, 2, "E").await;
         }
@@ -523,10 +719,18 @@ async fn what_a_living_program_has_stored_through_a_mapping_is_not_lost_with_a_k
 
 #[tokio::test]
 async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
-    let (mount, process) = (Mount::new(), Killed::new());
+    let mount = Mount::new();
+    let process = Killed::new();
     let ino = mount.file("f", "one").await;
-    let [idle, killed] = [mount.open(ino, WRITE).await.handle, mount.open(ino, WRITE).await.handle];
-    mount.fs.allocate(idle, 0, 1, Allocate::Extend).await.expect("nothing to do");
+    let [idle, killed] = [
+        mount.open(ino, WRITE).await.handle,
+        mount.open(ino, WRITE).await.handle,
+    ];
+    mount
+        .fs
+        .allocate(idle, 0, 1, Allocate::Extend)
+        .await
+        .expect("nothing to do");
     mount.close(idle).await;
     mount.write(killed, 0, "X").await;
     mount.fs.flush(killed, process.0.id()).await.expect("flush");
@@ -536,12 +740,18 @@ async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
 
 #[tokio::test]
 async fn only_a_removed_file_can_be_synced_without_being_published() {
-    for (refusal, outcome) in [(ErrorCode::NotFound, Ok(())), (ErrorCode::Stale, Err(libc::ESTALE))] {
+    for (refusal, outcome) in [
+        (ErrorCode::NotFound, Ok(())),
+        (ErrorCode::Stale, Err(libc::ESTALE)),
+    ] {
         let mount = Mount::new();
         let (_, handle) = mount.create("f").await;
         mount.write(handle, 0, "x").await;
         mount.cluster.fail_publish(Some(refusal));
-        assert_eq!(mount.fs.fsync(handle).await.map_err(|error| error.errno()), outcome);
+        assert_eq!(
+            mount.fs.fsync(handle).await.map_err(|error| error.errno()),
+            outcome
+        );
     }
 }
 
@@ -555,8 +765,16 @@ async fn each_failure_of_a_writer_is_counted_once() {
         mount.write(handle, 0, "x").await;
         mount.cluster.end_session();
         for _ in 0..2 {
-            mount.fs.write(handle, WriteOffset::At(1), b"y").await.expect_err("the writer has failed");
-            mount.fs.flush(handle, NOBODY).await.expect_err("the writer has failed");
+            mount
+                .fs
+                .write(handle, WriteOffset::At(1), b"y")
+                .await
+                .expect_err("the writer has failed");
+            mount
+                .fs
+                .flush(handle, NOBODY)
+                .await
+                .expect_err("the writer has failed");
         }
         mount.fs.release(handle).await;
         assert_eq!(failed(), count);
@@ -564,8 +782,16 @@ async fn each_failure_of_a_writer_is_counted_once() {
     let (_, handle) = mount.create("g").await;
     mount.write(handle, 0, "x").await;
     mount.cluster.fail_publish(Some(ErrorCode::NoSpace));
-    mount.fs.fsync(handle).await.expect_err("cannot be published");
-    mount.fs.flush(handle, NOBODY).await.expect_err("the writer has failed");
+    mount
+        .fs
+        .fsync(handle)
+        .await
+        .expect_err("cannot be published");
+    mount
+        .fs
+        .flush(handle, NOBODY)
+        .await
+        .expect_err("the writer has failed");
     mount.fs.release(handle).await;
     assert_eq!(failed(), 3);
 }

@@ -61,7 +61,12 @@ pub(super) struct Loads {
 impl Loads {
     /// At most `jobs_max` jobs and `bytes_max` bytes wait at one source, and twice as much is on its way to one target.
     pub(super) fn new(jobs_max: usize, bytes_max: u64) -> Self {
-        Self { jobs_max, bytes_max, nodes: BTreeMap::new(), sources: 0 }
+        Self {
+            jobs_max,
+            bytes_max,
+            nodes: BTreeMap::new(),
+            sources: 0,
+        }
     }
 
     pub(super) fn add(&mut self, job: &Job) {
@@ -74,9 +79,11 @@ impl Loads {
         }
         let target = self.nodes.entry(job.target).or_default();
         // What it did long ago says nothing about this repair.
-        let is_old = |(_, at): (usize, Instant)| job.since.saturating_duration_since(at) > REFUSAL_MAX;
+        let is_old =
+            |(_, at): (usize, Instant)| job.since.saturating_duration_since(at) > REFUSAL_MAX;
         if !target.is_target() && target.takes.is_none_or(is_old) {
-            (target.takes, target.received) = (None, None);
+            target.takes = None;
+            target.received = None;
         }
         target.receives[kind].add(job.length);
         target.received.get_or_insert(job.since);
@@ -91,7 +98,9 @@ impl Loads {
         }
         if let Some(target) = self.nodes.get_mut(&job.target) {
             target.receives[kind].remove(job.length);
-            target.received = target.received.filter(|_| target.is_target() || target.takes.is_some());
+            target.received = target
+                .received
+                .filter(|_| target.is_target() || target.takes.is_some());
         }
         for node in [job.source, job.target] {
             if self.nodes.get(&node).is_some_and(Load::is_idle) {
@@ -102,7 +111,10 @@ impl Loads {
 
     /// Takes the jobs that wait for the next heartbeat of `source`.
     pub(super) fn take_waiting(&mut self, source: NodeId) -> BTreeSet<u64> {
-        self.nodes.get_mut(&source).map(|load| std::mem::take(&mut load.waiting)).unwrap_or_default()
+        self.nodes
+            .get_mut(&source)
+            .map(|load| std::mem::take(&mut load.waiting))
+            .unwrap_or_default()
     }
 
     /// Number of nodes with jobs to send.
@@ -116,33 +128,50 @@ impl Loads {
 
     /// Bytes that `source` has to send.
     pub(super) fn sending(&self, source: NodeId) -> u64 {
-        self.nodes.get(&source).map_or(0, |load| load.sends.iter().map(|amount| amount.bytes).sum())
+        self.nodes
+            .get(&source)
+            .map_or(0, |load| load.sends.iter().map(|amount| amount.bytes).sum())
     }
 
     pub(super) fn can_send(&self, source: NodeId, urgent: bool) -> bool {
-        let Some(load) = self.nodes.get(&source) else { return true };
+        let Some(load) = self.nodes.get(&source) else {
+            return true;
+        };
         let Amount { jobs, bytes } = load.sends[usize::from(urgent)];
         jobs < self.jobs_max && bytes < load.window.unwrap_or(self.bytes_max)
     }
 
     pub(super) fn can_receive(&self, target: NodeId, urgent: bool) -> bool {
-        let Some(load) = self.nodes.get(&target) else { return true };
+        let Some(load) = self.nodes.get(&target) else {
+            return true;
+        };
         let Amount { jobs, bytes } = load.receives[usize::from(urgent)];
-        jobs < load.takes.map_or(self.jobs_max * 2, |(takes, _)| takes) && bytes < self.bytes_max * 2
+        jobs < load.takes.map_or(self.jobs_max * 2, |(takes, _)| takes)
+            && bytes < self.bytes_max * 2
     }
 
     /// `target` has received a copy.
     pub(super) fn received(&mut self, target: NodeId, now: Instant) {
         let jobs_max = self.jobs_max * 2;
-        let Some(load) = self.nodes.get_mut(&target) else { return };
+        let Some(load) = self.nodes.get_mut(&target) else {
+            return;
+        };
         load.received = load.received.map(|_| now);
-        load.takes = load.takes.map(|(takes, at)| (takes * 2, at)).filter(|(takes, _)| *takes < jobs_max);
+        load.takes = load
+            .takes
+            .map(|(takes, at)| (takes * 2, at))
+            .filter(|(takes, _)| *takes < jobs_max);
     }
 
     /// `target` has not taken a copy.
     pub(super) fn refused(&mut self, target: NodeId, now: Instant) {
         let load = self.nodes.entry(target).or_default();
-        let waiting = load.receives.iter().map(|amount| amount.jobs).max().unwrap_or(0);
+        let waiting = load
+            .receives
+            .iter()
+            .map(|amount| amount.jobs)
+            .max()
+            .unwrap_or(0);
         let takes = load.takes.map_or(waiting, |(takes, _)| takes.min(waiting)) / 2;
         load.takes = Some((takes.max(1), now));
         load.received.get_or_insert(now);
@@ -162,8 +191,13 @@ impl Loads {
 
     /// A job was done in time.
     pub(super) fn grow(&mut self, source: NodeId, length: u32) {
-        let Some(load) = self.nodes.get_mut(&source) else { return };
-        load.window = load.window.map(|window| window + u64::from(length)).filter(|window| *window < self.bytes_max);
+        let Some(load) = self.nodes.get_mut(&source) else {
+            return;
+        };
+        load.window = load
+            .window
+            .map(|window| window + u64::from(length))
+            .filter(|window| *window < self.bytes_max);
     }
 }
 

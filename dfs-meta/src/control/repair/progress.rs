@@ -124,14 +124,17 @@ impl Progress {
 
     /// How long the current repair has lasted.
     pub(super) fn lasts(&self, now: Instant) -> Duration {
-        self.began.map_or(Duration::ZERO, |began| now.saturating_duration_since(began))
+        self.began
+            .map_or(Duration::ZERO, |began| now.saturating_duration_since(began))
     }
 
     /// A job was planned. If no repair is in progress, one begins.
     pub(super) fn begin(&mut self, now: Instant) {
         if self.last.is_none_or(|last| self.is_over(last, now)) {
-            (self.began, self.last) = (Some(now), Some(now));
-            (self.made, self.untold) = (Made::default(), false);
+            self.began = Some(now);
+            self.last = Some(now);
+            self.made = Made::default();
+            self.untold = false;
             self.last_took = Duration::ZERO;
             self.steps.clear();
             self.arrived.clear();
@@ -143,12 +146,26 @@ impl Progress {
     /// `source` reports copies that it has made, the first of which was ordered at `since`, and copies that it is still
     /// making. `effort` is what has arrived of both together. [`Progress::note`] must follow for each copy that was
     /// made.
-    pub(super) fn arrived(&mut self, source: NodeId, effort: u64, since: Option<Instant>, now: Instant) {
+    pub(super) fn arrived(
+        &mut self,
+        source: NodeId,
+        effort: u64,
+        since: Option<Instant>,
+        now: Instant,
+    ) {
         if let Some(since) = since {
             self.begin(since);
             self.last = Some(now);
-            let start = since + now.saturating_duration_since(since).mul_f64(START_PART).min(START_TIME_MAX);
-            self.start.get_or_insert(Mark { since, at: start, effort: 0 });
+            let start = since
+                + now
+                    .saturating_duration_since(since)
+                    .mul_f64(START_PART)
+                    .min(START_TIME_MAX);
+            self.start.get_or_insert(Mark {
+                since,
+                at: start,
+                effort: 0,
+            });
         } else if self.start.is_none() {
             return; // no copy of a repair was made yet, so the report is about moves or failed copies
         }
@@ -157,14 +174,19 @@ impl Progress {
         } else {
             self.arrived.remove(&source);
         }
-        let effort = effort_of(self.made.chunks, self.made.bytes) + self.arrived.values().sum::<u64>();
+        let effort =
+            effort_of(self.made.chunks, self.made.bytes) + self.arrived.values().sum::<u64>();
         // Bytes may be lost together with their source, but the line must not fall.
         let effort = effort.max(self.marks.back().map_or(0, |mark| mark.effort));
         match self.marks.back_mut() {
             Some(mark) if now.saturating_duration_since(mark.since) < STEP_TIME => {
                 (mark.at, mark.effort) = (now, effort)
             }
-            _ => self.marks.push_back(Mark { since: now, at: now, effort }),
+            _ => self.marks.push_back(Mark {
+                since: now,
+                at: now,
+                effort,
+            }),
         }
         let is_old = |mark: &Mark| now.saturating_duration_since(mark.at) > WINDOW_MAX;
         while self.marks.len() > RECENT_MIN && self.marks.front().is_some_and(is_old) {
@@ -197,7 +219,12 @@ impl Progress {
                 step.chunks += 1;
                 step.bytes += u64::from(bytes);
             }
-            _ => self.steps.push_back(Step { at: now, end: now, chunks: 1, bytes: bytes.into() }),
+            _ => self.steps.push_back(Step {
+                at: now,
+                end: now,
+                chunks: 1,
+                bytes: bytes.into(),
+            }),
         }
         let is_old = |step: &Step| now.saturating_duration_since(step.at) > WINDOW_MAX;
         while self.steps.len() > RECENT_MIN && self.steps.front().is_some_and(is_old) {
@@ -209,7 +236,8 @@ impl Progress {
     pub(in crate::control) fn end(&mut self) -> Option<Made> {
         let ended = std::mem::take(&mut self.untold).then_some(self.made);
         if ended.is_some() {
-            (self.began, self.last) = (None, None);
+            self.began = None;
+            self.last = None;
         }
         ended
     }
@@ -217,28 +245,47 @@ impl Progress {
     /// The time over which the rate is measured now.
     fn window(&self, age: Duration, now: Instant) -> Duration {
         let recent = (age * RECENT_PERCENT / 100).clamp(WINDOW_MIN, WINDOW_MAX);
-        if self.within(recent, now).count() >= RECENT_MIN { recent } else { age }
+        if self.within(recent, now).count() >= RECENT_MIN {
+            recent
+        } else {
+            age
+        }
     }
 
     fn within(&self, window: Duration, now: Instant) -> impl Iterator<Item = &Step> + Clone {
-        self.steps.iter().filter(move |step| now.saturating_duration_since(step.at) <= window)
+        self.steps
+            .iter()
+            .filter(move |step| now.saturating_duration_since(step.at) <= window)
     }
 
     /// The rate over the window, starting from its first result, because before that the jobs were on their way to
     /// their nodes. Zero if the repair has stopped.
     #[must_use]
     pub fn rate(&self, now: Instant) -> Rate {
-        let Some(age) = self.age(now) else { return Rate::default() };
+        let Some(age) = self.age(now) else {
+            return Rate::default();
+        };
         let window = self.window(age, now);
         let mut steps = self.within(window, now).peekable();
-        let (first, count) = (steps.peek().map(|step| now.saturating_duration_since(step.at)), steps.clone().count());
+        let first = steps
+            .peek()
+            .map(|step| now.saturating_duration_since(step.at));
+        let count = steps.clone().count();
         // The copies of the first result were made before this span, so they are skipped as soon as there are enough
         // others.
-        let (skipped, span) = if count > 2 { (1, first.unwrap_or(age)) } else { (0, age.min(window)) };
-        let (chunks, bytes) =
-            steps.skip(skipped).fold((0, 0), |(chunks, bytes), step| (chunks + step.chunks, bytes + step.bytes));
+        let (skipped, span) = if count > 2 {
+            (1, first.unwrap_or(age))
+        } else {
+            (0, age.min(window))
+        };
+        let (chunks, bytes) = steps.skip(skipped).fold((0, 0), |(chunks, bytes), step| {
+            (chunks + step.chunks, bytes + step.bytes)
+        });
         let span = span.max(STEP_TIME).as_secs_f64();
-        Rate { chunks_per_s: chunks as f64 / span, bytes_per_s: bytes as f64 / span }
+        Rate {
+            chunks_per_s: chunks as f64 / span,
+            bytes_per_s: bytes as f64 / span,
+        }
     }
 
     /// How long the repair has been going on; `None` if there is none.
@@ -265,9 +312,13 @@ impl Progress {
         let total = effort_of(self.made.chunks, self.made.bytes) + lacking;
         let whole = total.saturating_sub(start.effort) as f64;
         // The last report alone would make the estimate jump, so the line from before it counts just as much.
-        let (latest, before) = (self.line(start, 0, now), self.line(start, 1, now));
+        let latest = self.line(start, 0, now);
+        let before = self.line(start, 1, now);
         let (_, _, s_each) = latest.or(before)?;
-        let ends = latest.into_iter().chain(before).map(|(at, effort, s_each)| at + (whole - effort) * s_each);
+        let ends = latest
+            .into_iter()
+            .chain(before)
+            .map(|(at, effort, s_each)| at + (whole - effort) * s_each);
         let (count, sum) = ends.fold((0, 0.0), |(count, sum), end| (count + 1, sum + end));
         let passed = now.saturating_duration_since(start.at).as_secs_f64();
         let rest = sum / f64::from(count) + RESULT_DELAY.as_secs_f64() - passed;
@@ -285,7 +336,11 @@ impl Progress {
         let mut line = Line::default();
         for (i, mark) in self.marks.iter().take(count).enumerate() {
             if after(mark.at) >= later || i + 1 == count {
-                line.add(after(mark.at), mark.effort.saturating_sub(start.effort) as f64, 1.0);
+                line.add(
+                    after(mark.at),
+                    mark.effort.saturating_sub(start.effort) as f64,
+                    1.0,
+                );
             }
         }
         line.add(0.0, 0.0, line.weight * START_WEIGHT);
@@ -314,8 +369,10 @@ impl Line {
 
     /// A point on the line, and the inverse of its slope; `None` if the line does not rise or is vertical.
     fn middle(&self) -> Option<(f64, f64, f64)> {
-        let (x, y) = (self.x / self.weight, self.y / self.weight);
-        let (xx, xy) = (self.xx - self.x * x, self.xy - self.x * y);
+        let x = self.x / self.weight;
+        let y = self.y / self.weight;
+        let xx = self.xx - self.x * x;
+        let xy = self.xy - self.x * y;
         (xx > 1e-9 && xy > 0.0).then(|| (x, y, xx / xy))
     }
 }
@@ -356,9 +413,17 @@ mod tests {
             made(&mut progress, *length, TOOK, now);
             if at > total / 2.0 && at < total * 0.95 {
                 let left = &lengths[i + 1..];
-                let eta = progress.eta(left.len() as u64, left.iter().map(|l| u64::from(*l)).sum(), now);
-                let (eta, real) = (eta.expect("it moves").as_secs_f64(), (end - now.min(end)).as_secs_f64());
-                assert!((eta - real).abs() <= real * 0.3 + 0.05, "{eta} s told, {real} s left, at {at} of {total}");
+                let eta = progress.eta(
+                    left.len() as u64,
+                    left.iter().map(|l| u64::from(*l)).sum(),
+                    now,
+                );
+                let eta = eta.expect("it moves").as_secs_f64();
+                let real = (end - now.min(end)).as_secs_f64();
+                assert!(
+                    (eta - real).abs() <= real * 0.3 + 0.05,
+                    "{eta} s told, {real} s left, at {at} of {total}"
+                );
             }
         }
     }
@@ -367,7 +432,9 @@ mod tests {
     fn from_the_middle_on_the_rest_is_told_within_a_third() {
         replay(&[4 << 20; 180], 800e6);
         replay(&[16 << 10; 20_000], 400e6);
-        let mixed: Vec<u32> = (0..300u32).map(|i| if i % 3 == 0 { 4 << 20 } else { 8 << 10 }).collect();
+        let mixed: Vec<u32> = (0..300u32)
+            .map(|i| if i % 3 == 0 { 4 << 20 } else { 8 << 10 })
+            .collect();
         replay(&mixed, 50e6);
         replay(&[4 << 20; 500], 40e6);
     }
@@ -380,8 +447,14 @@ mod tests {
         // Half a second passes before the first of 100 copies is made, then one comes every 10 ms.
         let at = |copies: u64| start + Duration::from_millis(500 + 10 * copies);
         (0..50).for_each(|copy| made(&mut progress, 4 << 20, TOOK, at(copy)));
-        let eta = progress.eta(50, 50 * (4 << 20), at(49)).expect("it moves").as_secs_f64();
-        assert!((0.4..0.6).contains(&eta), "{eta} s for what takes half a second");
+        let eta = progress
+            .eta(50, 50 * (4 << 20), at(49))
+            .expect("it moves")
+            .as_secs_f64();
+        assert!(
+            (0.4..0.6).contains(&eta),
+            "{eta} s for what takes half a second"
+        );
     }
 
     #[test]
@@ -392,16 +465,30 @@ mod tests {
         // 200 copies arrive within 2 s, one every 10 ms, and a sync every 400 ms makes durable what has arrived.
         let at = |ms: u64| start + Duration::from_millis(ms);
         for ms in (400..2000).step_by(100) {
-            let (arrived, durable) = (ms / 10, ms / 400 * 40);
+            let arrived = ms / 10;
+            let durable = ms / 400 * 40;
             let new = if ms % 400 == 0 { 40 } else { 0 };
             let effort = effort_of(new, (arrived - durable + new) * (4 << 20));
-            progress.arrived(NodeId(1), effort, Some(at(ms - 400)).filter(|_| new > 0), at(ms));
-            (0..new).for_each(|_| progress.note(NodeId(1), 4 << 20, Duration::from_millis(400), at(ms)));
+            progress.arrived(
+                NodeId(1),
+                effort,
+                Some(at(ms - 400)).filter(|_| new > 0),
+                at(ms),
+            );
+            (0..new).for_each(|_| {
+                progress.note(NodeId(1), 4 << 20, Duration::from_millis(400), at(ms))
+            });
             if ms >= 1000 {
                 let left = 200 - durable;
-                let eta = progress.eta(left, left * (4 << 20), at(ms)).expect("it moves").as_secs_f64();
+                let eta = progress
+                    .eta(left, left * (4 << 20), at(ms))
+                    .expect("it moves")
+                    .as_secs_f64();
                 let real = (2000 - ms) as f64 / 1000.0;
-                assert!((eta - real).abs() <= real * 0.2 + 0.05, "{eta} s told, {real} s left after {ms} ms");
+                assert!(
+                    (eta - real).abs() <= real * 0.2 + 0.05,
+                    "{eta} s told, {real} s left after {ms} ms"
+                );
             }
         }
     }
@@ -415,12 +502,20 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         for ms in 1..2950_u64 {
             if ms % 150 == 0 {
-                (0..10).for_each(|_| made(&mut progress, 4 << 20, Duration::from_millis(150), at(ms)));
+                (0..10)
+                    .for_each(|_| made(&mut progress, 4 << 20, Duration::from_millis(150), at(ms)));
             }
-            let (left, rest) = (200 - ms / 150 * 10, (3000 - ms) as f64 / 1000.0);
+            let left = 200 - ms / 150 * 10;
+            let rest = (3000 - ms) as f64 / 1000.0;
             if ms >= 1500 {
-                let eta = progress.eta(left, left * (4 << 20), at(ms)).expect("it moves").as_secs_f64();
-                assert!((eta - rest).abs() <= rest * 0.15 + 0.05, "{eta} s told, {rest} s left, at {ms} ms");
+                let eta = progress
+                    .eta(left, left * (4 << 20), at(ms))
+                    .expect("it moves")
+                    .as_secs_f64();
+                assert!(
+                    (eta - rest).abs() <= rest * 0.15 + 0.05,
+                    "{eta} s told, {rest} s left, at {ms} ms"
+                );
             }
         }
     }
@@ -438,7 +533,11 @@ mod tests {
             }
             if quarter > 16 {
                 let rate = progress.rate(now).chunks_per_s;
-                assert!((0.1..0.6).contains(&rate), "{rate} copies a second after {} ms", 250 * quarter);
+                assert!(
+                    (0.1..0.6).contains(&rate),
+                    "{rate} copies a second after {} ms",
+                    250 * quarter
+                );
                 assert!(progress.eta(10, 10 * (4 << 20), now).is_some());
             }
         }
@@ -453,7 +552,10 @@ mod tests {
         for copy in 1..20 {
             made(&mut progress, 4 << 20, Duration::from_secs(8), at(copy * 8));
             for passed in [0, 7] {
-                let eta = progress.eta(10, 10 * (4 << 20), at(copy * 8 + passed)).expect("it moves").as_secs_f64();
+                let eta = progress
+                    .eta(10, 10 * (4 << 20), at(copy * 8 + passed))
+                    .expect("it moves")
+                    .as_secs_f64();
                 assert!(
                     (45.0..=85.0).contains(&eta),
                     "{eta} s for ten copies that take 80 s, {passed} s after number {copy}"
@@ -461,7 +563,10 @@ mod tests {
                 assert!(progress.rate(at(copy * 8 + passed)).chunks_per_s > 0.05);
             }
         }
-        assert_eq!(progress.end().map(|made| (made.chunks, made.took)), Some((19, Duration::from_secs(19 * 8))));
+        assert_eq!(
+            progress.end().map(|made| (made.chunks, made.took)),
+            Some((19, Duration::from_secs(19 * 8)))
+        );
     }
 
     #[test]
@@ -473,7 +578,14 @@ mod tests {
         assert_eq!(progress.end(), None, "nothing was made");
         made(&mut progress, 5, TOOK, start + Duration::from_secs(1));
         made(&mut progress, 7, TOOK, start + Duration::from_secs(2));
-        assert_eq!(progress.end(), Some(Made { chunks: 2, bytes: 12, took: Duration::from_secs(2) }));
+        assert_eq!(
+            progress.end(),
+            Some(Made {
+                chunks: 2,
+                bytes: 12,
+                took: Duration::from_secs(2)
+            })
+        );
         assert_eq!(progress.end(), None);
         made(&mut progress, 1, TOOK, start + Duration::from_secs(3));
         assert_eq!(progress.end().map(|made| made.chunks), Some(1));
@@ -489,6 +601,9 @@ mod tests {
         made(&mut progress, 1 << 20, TOOK, start + Duration::from_secs(1));
         assert!(progress.eta(1, 1, start + Duration::from_secs(2)).is_some());
         assert_eq!(progress.eta(1, 1, start + Duration::from_secs(8)), None);
-        assert_eq!(progress.rate(start + Duration::from_secs(8)), Rate::default());
+        assert_eq!(
+            progress.rate(start + Duration::from_secs(8)),
+            Rate::default()
+        );
     }
 }

@@ -17,12 +17,20 @@ pub(super) struct Redundancy<'a> {
 
 impl<'a> Redundancy<'a> {
     pub(super) fn of(need: &Need, candidates: &'a [Candidate], wanted: Wanted) -> Self {
-        let holders = || need.holders.iter().filter_map(|id| placement::find(candidates, *id));
+        let holders = || {
+            need.holders
+                .iter()
+                .filter_map(|id| placement::find(candidates, *id))
+        };
         let sources: Vec<&Candidate> = holders().filter(|c| can_send(c.state)).collect();
         let counts = |c: &&Candidate| !c.leaving && !c.is_gone();
         let copies = holders().filter(counts).count();
         let urgent = sources.len() == 1 && wanted.replication > 1;
-        Self { sources, copies, urgent }
+        Self {
+            sources,
+            copies,
+            urgent,
+        }
     }
 
     /// Copies on suspect nodes count, because these nodes usually return; but not if all copies but one are on suspect

@@ -19,7 +19,11 @@ pub(super) struct Throttle {
 impl Throttle {
     /// No limit, until [`Throttle::refill`] sets one.
     pub(super) fn new(now: Instant) -> Self {
-        Self { bytes_per_s: 0, tokens: 0.0, at: now }
+        Self {
+            bytes_per_s: 0,
+            tokens: 0.0,
+            at: now,
+        }
     }
 
     /// Adds tokens for the time that has passed, and sets the rate; 0 means no limit.
@@ -28,7 +32,8 @@ impl Throttle {
         let rate = self.bytes_per_s as f64;
         if self.bytes_per_s != bytes_per_s {
             // What was saved or owed at the old rate does not apply to the new one.
-            (self.bytes_per_s, self.tokens) = (bytes_per_s, 0.0);
+            self.bytes_per_s = bytes_per_s;
+            self.tokens = 0.0;
         } else {
             self.tokens = (self.tokens + rate * passed).min(rate * BURST.as_secs_f64());
         }
@@ -68,33 +73,35 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn the_rate_holds_whatever_the_sizes(
-            rate in 1_000..100_000_000u64,
-            lengths in proptest::collection::vec(1..4_194_304u32, 1..50),
-            step_ms in 1..500u64,
-        ) {
-            let start = Instant::now();
-            let mut throttle = Throttle::new(start);
-            let (mut now, mut spent, mut lengths) = (start, 0u64, lengths.into_iter().cycle());
-            throttle.refill(rate, now);
-            for _ in 0..400 {
-                now += Duration::from_millis(step_ms);
+            #[test]
+            fn the_rate_holds_whatever_the_sizes(
+                rate in 1_000..100_000_000u64,
+                lengths in proptest::collection::vec(1..4_194_304u32, 1..50),
+                step_ms in 1..500u64,
+            ) {
+                let start = Instant::now();
+                let mut throttle = Throttle::new(start);
+                let mut now = start;
+    let mut spent = 0u64;
+    let mut lengths = lengths.into_iter().cycle();
                 throttle.refill(rate, now);
-                for _ in 0..10_000 {
-                    if throttle.is_used_up() {
-                        break;
+                for _ in 0..400 {
+                    now += Duration::from_millis(step_ms);
+                    throttle.refill(rate, now);
+                    for _ in 0..10_000 {
+                        if throttle.is_used_up() {
+                            break;
+                        }
+                        let length = lengths.next().expect("a cycle");
+                        throttle.spend(length);
+                        spent += u64::from(length);
                     }
-                    let length = lengths.next().expect("a cycle");
-                    throttle.spend(length);
-                    spent += u64::from(length);
                 }
+                let allowed = rate as f64 * (now - start).as_secs_f64();
+                prop_assert!(spent as f64 <= allowed + 4_194_304.0, "{spent} of {allowed}");
+                prop_assert!(spent as f64 >= (allowed - rate as f64).min(4e6), "{spent} of {allowed}");
             }
-            let allowed = rate as f64 * (now - start).as_secs_f64();
-            prop_assert!(spent as f64 <= allowed + 4_194_304.0, "{spent} of {allowed}");
-            prop_assert!(spent as f64 >= (allowed - rate as f64).min(4e6), "{spent} of {allowed}");
         }
-    }
 
     #[test]
     fn the_last_copy_waits_until_the_others_are_paid_for() {
@@ -105,7 +112,10 @@ mod tests {
         assert_eq!(throttle.wait(3, 300, start), Duration::from_secs(2));
         throttle.spend(100);
         assert_eq!(throttle.wait(2, 200, start), Duration::from_secs(2));
-        assert_eq!(throttle.wait(2, 200, start + Duration::from_secs(1)), Duration::from_secs(1));
+        assert_eq!(
+            throttle.wait(2, 200, start + Duration::from_secs(1)),
+            Duration::from_secs(1)
+        );
         assert_eq!(throttle.wait(0, 0, start), Duration::from_secs(1));
     }
 

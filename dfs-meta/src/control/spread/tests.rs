@@ -26,7 +26,10 @@ fn node(id: u32, rack: &str, host: &str) -> Candidate {
 
 /// One node for each rack, all on different machines.
 fn nodes(racks: &[&str]) -> Vec<Candidate> {
-    (1..).zip(racks).map(|(id, rack)| node(id, rack, &format!("h{id}"))).collect()
+    (1..)
+        .zip(racks)
+        .map(|(id, rack)| node(id, rack, &format!("h{id}")))
+        .collect()
 }
 
 /// Nodes with this many chunks.
@@ -48,23 +51,48 @@ fn better(nodes: &[Candidate], chunks: &[u64], holders: &[u32]) -> Option<(u32, 
 #[test]
 fn copies_in_one_rack_go_to_the_emptiest_node_of_another() {
     let mut nodes = nodes(&["a", "a", "a", "b", "b"]);
-    assert_eq!(better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), Some((2, 5)), "from the fullest");
-    assert_eq!(better(&nodes, &[5, 7, 6, 3, 2], &[1, 3, 5]), None, "two racks cannot do better");
+    assert_eq!(
+        better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
+        Some((2, 5)),
+        "from the fullest"
+    );
+    assert_eq!(
+        better(&nodes, &[5, 7, 6, 3, 2], &[1, 3, 5]),
+        None,
+        "two racks cannot do better"
+    );
     nodes[4].recently_failed = true;
     assert_eq!(better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), Some((2, 4)));
     nodes[3].state = NodeState::Suspect;
-    assert_eq!(better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]), None, "nobody can take it now");
+    assert_eq!(
+        better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
+        None,
+        "nobody can take it now"
+    );
 }
 
 #[test]
 fn a_third_rack_and_another_machine_are_better() {
     let mut nodes = nodes(&["a", "a", "b", "b", "c"]);
-    assert_eq!(better(&nodes, &[1, 1, 1, 1, 9], &[1, 2, 3]).map(|(_, to)| to), Some(5), "however full it is");
+    assert_eq!(
+        better(&nodes, &[1, 1, 1, 1, 9], &[1, 2, 3]).map(|(_, to)| to),
+        Some(5),
+        "however full it is"
+    );
     assert_eq!(better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 5]), None);
     nodes[4].state = NodeState::Dead;
-    assert_eq!(better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 4, 5]), None, "lost copies do not count");
+    assert_eq!(
+        better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 4, 5]),
+        None,
+        "lost copies do not count"
+    );
     // Two nodes on one machine, in one rack with the others.
-    let nodes = [node(1, "", "h"), node(2, "", "h"), node(3, "", "i"), node(4, "", "j")];
+    let nodes = [
+        node(1, "", "h"),
+        node(2, "", "h"),
+        node(3, "", "i"),
+        node(4, "", "j"),
+    ];
     assert_eq!(better(&nodes, &[2, 1, 1, 1], &[1, 2, 3]), Some((1, 4)));
     assert_eq!(better(&nodes, &[9, 1, 1, 1], &[1, 3, 4]), None);
 }
@@ -75,20 +103,39 @@ fn chunk(n: u8) -> ChunkId {
 
 #[test]
 fn all_chunks_are_searched_again_when_the_nodes_change_or_time_has_passed() {
-    let (mut nodes, mut now) = (nodes(&["a", "a", "b"]), Instant::now());
+    let mut nodes = nodes(&["a", "a", "b"]);
+    let mut now = Instant::now();
     let mut survey = Survey::default();
     assert!(survey.resume(&nodes, None, now) && survey.count().is_none());
     survey.note(chunk(1));
     survey.pause(Some(chunk(2)));
     nodes[1].rack = "c".into();
-    assert!(survey.resume(&nodes, None, now), "what has begun is completed");
+    assert!(
+        survey.resume(&nodes, None, now),
+        "what has begun is completed"
+    );
     assert_eq!(survey.last(), Some(chunk(2)));
     survey.end(7, now);
-    assert_eq!(survey.count(), Some(Count { chunks: 1, at_ns: 7 }));
-    assert!(survey.resume(&nodes, None, now), "a node has changed meanwhile");
+    assert_eq!(
+        survey.count(),
+        Some(Count {
+            chunks: 1,
+            at_ns: 7
+        })
+    );
+    assert!(
+        survey.resume(&nodes, None, now),
+        "a node has changed meanwhile"
+    );
     assert_eq!(survey.last(), None);
     survey.end(8, now);
-    assert_eq!(survey.count(), Some(Count { chunks: 0, at_ns: 8 }));
+    assert_eq!(
+        survey.count(),
+        Some(Count {
+            chunks: 0,
+            at_ns: 8
+        })
+    );
     assert!(!survey.resume(&nodes, None, now));
     assert!(survey.take_found().is_none(), "no rebalance runs");
     now += SEARCH_INTERVAL;
@@ -97,7 +144,8 @@ fn all_chunks_are_searched_again_when_the_nodes_change_or_time_has_passed() {
 
 #[test]
 fn a_rebalance_is_done_after_a_whole_search_without_a_find() {
-    let (mut nodes, now) = (nodes(&["a", "a", "b"]), Instant::now());
+    let mut nodes = nodes(&["a", "a", "b"]);
+    let now = Instant::now();
     let mut survey = Survey::default();
     assert!(survey.resume(&nodes, None, now));
     survey.end(1, now);
@@ -106,12 +154,18 @@ fn a_rebalance_is_done_after_a_whole_search_without_a_find() {
     survey.note(chunk(1));
     survey.end(3, now);
     assert!(!survey.resume(&nodes, Some(2), now), "first what was found");
-    assert_eq!((survey.take_found(), survey.take_found()), (Some(chunk(1)), None));
+    assert_eq!(
+        (survey.take_found(), survey.take_found()),
+        (Some(chunk(1)), None)
+    );
     assert!(!survey.is_done() && survey.resume(&nodes, Some(2), now));
     survey.end(4, now);
     assert!(!survey.resume(&nodes, Some(2), now) && survey.is_done());
     nodes[1].rack = "c".into();
-    assert!(survey.resume(&nodes, Some(2), now) && !survey.is_done(), "there is a new rack");
+    assert!(
+        survey.resume(&nodes, Some(2), now) && !survey.is_done(),
+        "there is a new rack"
+    );
     (0..FOUND_MAX).for_each(|_| survey.note(chunk(1)));
     assert!(!survey.resume(&nodes, Some(2), now), "enough for now");
 }
@@ -120,11 +174,17 @@ fn a_rebalance_is_done_after_a_whole_search_without_a_find() {
 fn closeness(nodes: &[Candidate], holders: &[NodeId]) -> usize {
     let at = |id: NodeId| &nodes[id.0 as usize - 1];
     let others = |a: NodeId| holders.iter().filter(move |b| **b > a);
-    holders.iter().map(|a| others(*a).map(|b| at(*a).nearness(at(*b))).sum::<usize>()).sum()
+    holders
+        .iter()
+        .map(|a| others(*a).map(|b| at(*a).nearness(at(*b))).sum::<usize>())
+        .sum()
 }
 
 fn replaced(holders: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
-    holders.iter().map(|id| if *id == from { to } else { *id }).collect()
+    holders
+        .iter()
+        .map(|id| if *id == from { to } else { *id })
+        .collect()
 }
 
 proptest! {
@@ -154,7 +214,8 @@ proptest! {
                     let after = replaced(&chunks[at], from, to);
                     prop_assert!(!chunks[at].contains(&to) && closeness(&nodes, &after) < closeness(&nodes, &chunks[at]));
                     fills.shift(Move { length: LENGTH, from, to });
-                    (chunks[at], has_moved) = (after, true);
+                    chunks[at] = after;
+has_moved = true;
                 }
                 let evened = fills.givers().into_iter().filter(|from| chunks[at].contains(from)).find_map(|from| {
                     Some((from, destination(&chunks[at], LENGTH, from, &fills, &nodes, 0)?))
@@ -162,7 +223,8 @@ proptest! {
                 if let Some((from, to)) = evened {
                     let after = replaced(&chunks[at], from, to);
                     prop_assert!(closeness(&nodes, &after) <= closeness(&nodes, &chunks[at]));
-                    (chunks[at], has_moved) = (after, true);
+                    chunks[at] = after;
+has_moved = true;
                 }
             }
             moves += 1;

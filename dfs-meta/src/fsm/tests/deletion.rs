@@ -65,7 +65,10 @@ impl World {
             3..7 => self.write(raw),
             7..10 => self.commit(raw),
             10 => drop(self.lab.run(session, unlink(ROOT, name))),
-            11 => drop(self.lab.run(session, rename((ROOT, name), (ROOT, NAMES[usize::from(raw[3] % 3)])))),
+            11 => drop(self.lab.run(
+                session,
+                rename((ROOT, name), (ROOT, NAMES[usize::from(raw[3] % 3)])),
+            )),
             12 => self.take_from_trash(raw, session, name),
             13 => self.lab.release(),
             14 | 15 => self.order(node),
@@ -80,11 +83,18 @@ impl World {
     fn open(&mut self, session: SessionId, name: &str) {
         let file_id = self.lab.new_file_id();
         let op = match self.lab.look(session, ROOT, name) {
-            Ok(attr) => Op::OpenWrite { ino: attr.ino, file_id },
+            Ok(attr) => Op::OpenWrite {
+                ino: attr.ino,
+                file_id,
+            },
             Err(_) => create(ROOT, name, file_id),
         };
         if self.lab.run(session, op).is_ok() {
-            self.writers.push(Writer { file_id, session, chunks: Vec::new() });
+            self.writers.push(Writer {
+                file_id,
+                session,
+                chunks: Vec::new(),
+            });
         }
     }
 
@@ -94,7 +104,8 @@ impl World {
             return;
         }
         let at = usize::from(raw[1]) % self.writers.len();
-        let (n, first) = (self.next_chunk, u32::from(raw[2] % 4));
+        let n = self.next_chunk;
+        let first = u32::from(raw[2] % 4);
         self.next_chunk += 1;
         let nodes: Vec<u32> = (0..3).map(|i| (first + i) % 4 + 1).collect();
         for node in &nodes {
@@ -103,7 +114,9 @@ impl World {
         let file_id = self.writers[at].file_id;
         self.files.insert(n, file_id);
         if raw[3].is_multiple_of(2) {
-            self.mail.push(Command::CommitChunks { receipts: vec![receipt(n, &nodes, file_id)] });
+            self.mail.push(Command::CommitChunks {
+                receipts: vec![receipt(n, &nodes, file_id)],
+            });
         }
         self.writers[at].chunks.push((n, nodes));
     }
@@ -119,23 +132,40 @@ impl World {
         let writer = &mut self.writers[at];
         let from = usize::from(raw[2] % 3).min(writer.chunks.len());
         writer.chunks.drain(..from);
-        let chunks: Vec<_> = writer.chunks.iter().map(|(n, nodes)| stored(*n, nodes)).collect();
-        let (op, session, done) =
-            (commit(writer.file_id, &chunks, raw[3].is_multiple_of(2)), writer.session, raw[3].is_multiple_of(2));
+        let chunks: Vec<_> = writer
+            .chunks
+            .iter()
+            .map(|(n, nodes)| stored(*n, nodes))
+            .collect();
+        let op = commit(writer.file_id, &chunks, raw[3].is_multiple_of(2));
+        let session = writer.session;
+        let done = raw[3].is_multiple_of(2);
         let published = self.lab.run(session, op);
         if published.is_err() || done {
             self.writers.remove(at);
         } else {
-            self.writers[at].chunks.iter_mut().for_each(|(_, nodes)| nodes.clear());
+            self.writers[at]
+                .chunks
+                .iter_mut()
+                .for_each(|(_, nodes)| nodes.clear());
         }
     }
 
     fn take_from_trash(&mut self, raw: Raw, session: SessionId, name: &str) {
         let trash: Vec<FileId> = self.lab.state.trash_by_age().map(|(_, id)| id).collect();
-        let Some(id) = trash.get(usize::from(raw[3]) % trash.len().max(1)).copied() else { return };
+        let Some(id) = trash.get(usize::from(raw[3]) % trash.len().max(1)).copied() else {
+            return;
+        };
         if raw[4].is_multiple_of(3) {
             let name = name.as_bytes().to_vec();
-            drop(self.lab.run(session, Op::Restore { file_id: id, parent: ROOT, name }));
+            drop(self.lab.run(
+                session,
+                Op::Restore {
+                    file_id: id,
+                    parent: ROOT,
+                    name,
+                },
+            ));
         } else {
             self.lab.must(Command::DropTrash { file_ids: vec![id] });
         }
@@ -152,20 +182,36 @@ impl World {
             return;
         }
         let (node, n) = self.orders.remove(usize::from(raw[1]) % self.orders.len());
-        let is_counted = self.lab.state.chunk(chunk_id(n)).is_some_and(|c| c.replicas.contains(&NodeId(node)));
-        assert!(!is_counted, "node {node} is told to delete chunk {n}, which the state counts on");
+        let is_counted = self
+            .lab
+            .state
+            .chunk(chunk_id(n))
+            .is_some_and(|c| c.replicas.contains(&NodeId(node)));
+        assert!(
+            !is_counted,
+            "node {node} is told to delete chunk {n}, which the state counts on"
+        );
         self.disks.entry(node).or_default().remove(&n);
-        self.mail.push(Command::ConfirmDeleted { node: NodeId(node), chunks: vec![chunk_id(n)] });
+        self.mail.push(Command::ConfirmDeleted {
+            node: NodeId(node),
+            chunks: vec![chunk_id(n)],
+        });
     }
 
     /// A node reports its inventory. The current leader evaluates it, but its decision arrives later.
     fn report(&mut self, node: u32) {
         let id = NodeId(node);
         let held = self.disks.get(&node).cloned().unwrap_or_default();
-        let (known, unknown): (Vec<u8>, Vec<u8>) =
-            held.into_iter().partition(|n| self.lab.state.chunk(chunk_id(*n)).is_some());
-        self.mail.push(Command::ReplicasAdded { replicas: known.iter().map(|n| (chunk_id(*n), id)).collect() });
-        let chunks = unknown.iter().map(|n| (chunk_id(*n), self.files[n])).collect();
+        let (known, unknown): (Vec<u8>, Vec<u8>) = held
+            .into_iter()
+            .partition(|n| self.lab.state.chunk(chunk_id(*n)).is_some());
+        self.mail.push(Command::ReplicasAdded {
+            replicas: known.iter().map(|n| (chunk_id(*n), id)).collect(),
+        });
+        let chunks = unknown
+            .iter()
+            .map(|n| (chunk_id(*n), self.files[n]))
+            .collect();
         self.mail.push(Command::DoomUnknown { node: id, chunks });
     }
 
@@ -175,7 +221,11 @@ impl World {
             return;
         }
         let at = usize::from(raw[1]) % self.mail.len();
-        let command = if raw[2].is_multiple_of(4) { self.mail[at].clone() } else { self.mail.remove(at) };
+        let command = if raw[2].is_multiple_of(4) {
+            self.mail[at].clone()
+        } else {
+            self.mail.remove(at)
+        };
         self.lab.must(command);
     }
 
@@ -203,13 +253,28 @@ impl World {
 
     fn check(&self) -> Result<(), TestCaseError> {
         for n in 1..self.next_chunk {
-            let Some(chunk) = self.lab.state.chunk(chunk_id(n)).filter(|chunk| chunk.is_acknowledged()) else {
+            let Some(chunk) = self
+                .lab
+                .state
+                .chunk(chunk_id(n))
+                .filter(|chunk| chunk.is_acknowledged())
+            else {
                 continue;
             };
             for node in &chunk.replicas {
-                prop_assert!(self.disks[&node.0].contains(&n), "chunk {} is listed and gone from node {}", n, node);
+                prop_assert!(
+                    self.disks[&node.0].contains(&n),
+                    "chunk {} is listed and gone from node {}",
+                    n,
+                    node
+                );
             }
-            prop_assert!(chunk.replicas.len() >= 2, "chunk {} is listed and has {:?}", n, chunk.replicas);
+            prop_assert!(
+                chunk.replicas.len() >= 2,
+                "chunk {} is listed and has {:?}",
+                n,
+                chunk.replicas
+            );
         }
         Ok(())
     }

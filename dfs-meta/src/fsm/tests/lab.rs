@@ -1,13 +1,13 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
 use dfs_common::{
-    Attr, ChunkId, ClusterId, ErrorCode, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, layout::Replicas,
-    node::Health,
+    Attr, ChunkId, ClusterId, ErrorCode, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid,
+    layout::Replicas, node::Health,
 };
 
 use super::super::{
-    Action, Batch, Command, CommittedChunk, Node, Op, Outcome, Receipt, Reply, Settings, SnapshotError, State,
-    check::check,
+    Action, Batch, Command, CommittedChunk, Node, Op, Outcome, Receipt, Reply, Settings,
+    SnapshotError, State, check::check,
 };
 
 /// Bytes of a chunk in these tests.
@@ -26,7 +26,13 @@ pub(super) fn chunk_id(n: u8) -> ChunkId {
 
 /// A full slot of chunk `n`, durable on `nodes`.
 pub(super) fn stored(n: u8, nodes: &[u32]) -> CommittedChunk {
-    CommittedChunk { chunk: chunk_id(n), length: SLOT, sha256: [n; 32], replicas: replicas(nodes), slots: 1 }
+    CommittedChunk {
+        chunk: chunk_id(n),
+        length: SLOT,
+        sha256: [n; 32],
+        replicas: replicas(nodes),
+        slots: 1,
+    }
 }
 
 pub(super) fn replicas(nodes: &[u32]) -> Replicas {
@@ -34,51 +40,100 @@ pub(super) fn replicas(nodes: &[u32]) -> Replicas {
 }
 
 pub(super) fn receipt(n: u8, nodes: &[u32], file: FileId) -> Receipt {
-    Receipt { chunk: chunk_id(n), length: SLOT, sha256: [n; 32], replicas: replicas(nodes), file }
+    Receipt {
+        chunk: chunk_id(n),
+        length: SLOT,
+        sha256: [n; 32],
+        replicas: replicas(nodes),
+        file,
+    }
 }
 
 pub(super) fn bytes_of(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
-    state.write_snapshot(&mut bytes).expect("memory takes everything");
+    state
+        .write_snapshot(&mut bytes)
+        .expect("memory takes everything");
     bytes
 }
 
 /// Reads a snapshot of a state with pages of this size.
 pub(super) fn read(bytes: &[u8], page_slots: usize) -> Result<State, SnapshotError> {
-    State { page_slots, ..State::empty() }.read_into(&mut &bytes[..])
+    State {
+        page_slots,
+        ..State::empty()
+    }
+    .read_into(&mut &bytes[..])
 }
 
 pub(super) fn create(parent: InodeId, name: &str, id: FileId) -> Op {
     let name = name.as_bytes().to_vec();
-    Op::Create { parent, name, mode: 0o644, uid: 1, gid: 2, exclusive: false, file_id: id }
+    Op::Create {
+        parent,
+        name,
+        mode: 0o644,
+        uid: 1,
+        gid: 2,
+        exclusive: false,
+        file_id: id,
+    }
 }
 
 pub(super) fn create_exclusive(parent: InodeId, name: &str, id: FileId) -> Op {
     let name = name.as_bytes().to_vec();
-    Op::Create { parent, name, mode: 0o644, uid: 1, gid: 2, exclusive: true, file_id: id }
+    Op::Create {
+        parent,
+        name,
+        mode: 0o644,
+        uid: 1,
+        gid: 2,
+        exclusive: true,
+        file_id: id,
+    }
 }
 
 pub(super) fn mkdir(parent: InodeId, name: &str) -> Op {
-    Op::Mkdir { parent, name: name.as_bytes().to_vec(), mode: 0o755, uid: 1, gid: 2 }
+    Op::Mkdir {
+        parent,
+        name: name.as_bytes().to_vec(),
+        mode: 0o755,
+        uid: 1,
+        gid: 2,
+    }
 }
 
 pub(super) fn unlink(parent: InodeId, name: &str) -> Op {
-    Op::Unlink { parent, name: name.as_bytes().to_vec() }
+    Op::Unlink {
+        parent,
+        name: name.as_bytes().to_vec(),
+    }
 }
 
 pub(super) fn rmdir(parent: InodeId, name: &str) -> Op {
-    Op::Rmdir { parent, name: name.as_bytes().to_vec() }
+    Op::Rmdir {
+        parent,
+        name: name.as_bytes().to_vec(),
+    }
 }
 
 pub(super) fn link(ino: InodeId, parent: InodeId, name: &str) -> Op {
-    Op::Link { ino, parent, name: name.as_bytes().to_vec() }
+    Op::Link {
+        ino,
+        parent,
+        name: name.as_bytes().to_vec(),
+    }
 }
 
 pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Op {
     rename_with(from, to, false, false)
 }
 
-pub(super) fn rename_with(from: (InodeId, &str), to: (InodeId, &str), no_replace: bool, exchange: bool) -> Op {
+pub(super) fn rename_with(
+    from: (InodeId, &str),
+    to: (InodeId, &str),
+    no_replace: bool,
+    exchange: bool,
+) -> Op {
     Op::Rename {
         parent: from.0,
         name: from.1.as_bytes().to_vec(),
@@ -92,13 +147,31 @@ pub(super) fn rename_with(from: (InodeId, &str), to: (InodeId, &str), no_replace
 /// Full slots.
 pub(super) fn commit(id: FileId, chunks: &[CommittedChunk], done: bool) -> Op {
     let size = chunks.len() as u64 * u64::from(SLOT);
-    Op::CommitFile { file_id: id, size, chunks: chunks.to_vec(), set: SetAttr::default(), done }
+    Op::CommitFile {
+        file_id: id,
+        size,
+        chunks: chunks.to_vec(),
+        set: SetAttr::default(),
+        done,
+    }
 }
 
 /// Full slots, of which these were changed.
-pub(super) fn commit_changes(id: FileId, base: FileId, slots: usize, changed: &[(u32, CommittedChunk)]) -> Op {
+pub(super) fn commit_changes(
+    id: FileId,
+    base: FileId,
+    slots: usize,
+    changed: &[(u32, CommittedChunk)],
+) -> Op {
     let size = slots as u64 * u64::from(SLOT);
-    Op::CommitChanges { file_id: id, base, size, chunks: changed.to_vec(), set: SetAttr::default(), done: false }
+    Op::CommitChanges {
+        file_id: id,
+        base,
+        size,
+        chunks: changed.to_vec(),
+        set: SetAttr::default(),
+        done: false,
+    }
 }
 
 pub(super) struct Lab {
@@ -113,10 +186,22 @@ pub(super) struct Lab {
 impl Lab {
     /// Four live nodes, three wanted copies, a write quorum of two, and no session.
     pub(super) fn new() -> Self {
-        let mut lab =
-            Self { state: State::default(), now_ns: 1000, batches: Vec::new(), seqs: Default::default(), files: 0 };
-        let settings = Settings { chunk_size: SLOT, replication: 3, write_quorum: 2 };
-        lab.must(Command::InitCluster { cluster_id: ClusterId([9; 16]), settings });
+        let mut lab = Self {
+            state: State::default(),
+            now_ns: 1000,
+            batches: Vec::new(),
+            seqs: Default::default(),
+            files: 0,
+        };
+        let settings = Settings {
+            chunk_size: SLOT,
+            replication: 3,
+            write_quorum: 2,
+        };
+        lab.must(Command::InitCluster {
+            cluster_id: ClusterId([9; 16]),
+            settings,
+        });
         (1..=4).for_each(|n| drop(lab.must(lab.register(n))));
         lab
     }
@@ -134,7 +219,11 @@ impl Lab {
 
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
         self.now_ns += 10;
-        let batch = Batch { now_ns: self.now_ns, entropy: 0, commands: vec![command] };
+        let batch = Batch {
+            now_ns: self.now_ns,
+            entropy: 0,
+            commands: vec![command],
+        };
         let outcome = self.state.apply(&batch).remove(0);
         assert_eq!(check(&self.state), Ok(()), "after {batch:?}");
         self.batches.push(batch);
@@ -143,11 +232,15 @@ impl Lab {
 
     pub(super) fn must(&mut self, command: Command) -> Reply {
         let text = format!("{command:?}");
-        self.apply(command).unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
+        self.apply(command)
+            .unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
     }
 
     pub(super) fn session(&mut self, n: u8) -> SessionId {
-        match self.must(Command::OpenSession { client_id: Uuid([n; 16]), description: "test".into() }) {
+        match self.must(Command::OpenSession {
+            client_id: Uuid([n; 16]),
+            description: "test".into(),
+        }) {
             Reply::Session { session } => session,
             other => panic!("{other:?}"),
         }
@@ -158,7 +251,12 @@ impl Lab {
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
         let seq = *seq;
-        self.apply(Command::Mutate { session, seq, acked: seq - 1, op })
+        self.apply(Command::Mutate {
+            session,
+            seq,
+            acked: seq - 1,
+            op,
+        })
     }
 
     pub(super) fn code(&mut self, session: SessionId, op: Op) -> ErrorCode {
@@ -171,12 +269,15 @@ impl Lab {
 
     pub(super) fn ok(&mut self, session: SessionId, op: Op) -> Reply {
         let text = format!("{op:?}");
-        self.run(session, op).unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
+        self.run(session, op)
+            .unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
     }
 
     pub(super) fn attr(&mut self, session: SessionId, op: Op) -> Attr {
         match self.ok(session, op) {
-            Reply::Mutated { attr: Some(attr), .. } => attr,
+            Reply::Mutated {
+                attr: Some(attr), ..
+            } => attr,
             other => panic!("{other:?}"),
         }
     }
@@ -187,10 +288,19 @@ impl Lab {
     }
 
     /// Creates a file and returns its pending version.
-    pub(super) fn create(&mut self, session: SessionId, parent: InodeId, name: &str) -> (Attr, FileId) {
+    pub(super) fn create(
+        &mut self,
+        session: SessionId,
+        parent: InodeId,
+        name: &str,
+    ) -> (Attr, FileId) {
         let id = self.new_file_id();
         match self.ok(session, create(parent, name, id)) {
-            Reply::Mutated { attr: Some(attr), file_id: Some(file_id), existed: false } => (attr, file_id),
+            Reply::Mutated {
+                attr: Some(attr),
+                file_id: Some(file_id),
+                existed: false,
+            } => (attr, file_id),
             other => panic!("{other:?}"),
         }
     }
@@ -202,7 +312,13 @@ impl Lab {
     }
 
     /// Publishes a file with these chunks, each on nodes 1, 2 and 3.
-    pub(super) fn publish(&mut self, session: SessionId, parent: InodeId, name: &str, chunks: &[u8]) -> Attr {
+    pub(super) fn publish(
+        &mut self,
+        session: SessionId,
+        parent: InodeId,
+        name: &str,
+        chunks: &[u8],
+    ) -> Attr {
         let (_, file_id) = self.create(session, parent, name);
         let chunks: Vec<_> = chunks.iter().map(|n| stored(*n, &[1, 2, 3])).collect();
         self.attr(session, commit(file_id, &chunks, true))
@@ -212,14 +328,25 @@ impl Lab {
         self.attr(session, mkdir(parent, name)).ino
     }
 
-    pub(super) fn look(&self, session: SessionId, parent: InodeId, name: &str) -> Result<Attr, ErrorCode> {
+    pub(super) fn look(
+        &self,
+        session: SessionId,
+        parent: InodeId,
+        name: &str,
+    ) -> Result<Attr, ErrorCode> {
         self.state.lookup(Some(session), parent, name.as_bytes())
     }
 
     /// Names in a directory as a session sees them.
     pub(super) fn names(&self, session: SessionId, ino: InodeId) -> Vec<String> {
-        let page = self.state.readdir(Some(session), ino, b"", 4096).expect("a directory");
-        page.entries.into_iter().map(|entry| String::from_utf8(entry.name).expect("text")).collect()
+        let page = self
+            .state
+            .readdir(Some(session), ino, b"", 4096)
+            .expect("a directory");
+        page.entries
+            .into_iter()
+            .map(|entry| String::from_utf8(entry.name).expect("text"))
+            .collect()
     }
 
     /// Chunk numbers of the current content of a file.
@@ -229,17 +356,25 @@ impl Lab {
 
     /// Chunk numbers of a version.
     pub(super) fn content_of(&self, version: FileId) -> Vec<u8> {
-        let dfs_common::Layout::Replicated { chunks, .. } = self.state.layout_of(version).expect("a version").layout;
+        let dfs_common::Layout::Replicated { chunks, .. } =
+            self.state.layout_of(version).expect("a version").layout;
         chunks.iter().map(|chunk| chunk.id.0[0]).collect()
     }
 
     pub(super) fn set_health(&mut self, node: u32, health: Health) {
         let from = self.state.node(NodeId(node)).expect("registered").health;
-        self.must(Command::SetNodeHealth { node: NodeId(node), health, from });
+        self.must(Command::SetNodeHealth {
+            node: NodeId(node),
+            health,
+            from,
+        });
     }
 
     pub(super) fn administer(&mut self, node: u32, action: Action) -> Outcome {
-        self.apply(Command::Administer { node: NodeId(node), action })
+        self.apply(Command::Administer {
+            node: NodeId(node),
+            action,
+        })
     }
 
     pub(super) fn node(&self, node: u32) -> &Node {
@@ -253,6 +388,9 @@ impl Lab {
     }
 
     pub(super) fn doomed(&self, node: u32) -> Vec<u8> {
-        self.state.doomed(NodeId(node)).map(|(id, _)| id.0[0]).collect()
+        self.state
+            .doomed(NodeId(node))
+            .map(|(id, _)| id.0[0])
+            .collect()
     }
 }

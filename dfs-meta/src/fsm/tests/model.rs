@@ -77,7 +77,13 @@ pub(super) type Answer = Result<(Option<Ino>, bool), ErrorCode>;
 impl Model {
     pub(super) fn new(page_slots: usize) -> Self {
         let nodes = (1..=4).map(|n| (n, nodes::Node::NEW)).collect();
-        Self { next_ino: 2, things: BTreeMap::from([(1, Thing::Directory)]), nodes, page_slots, ..Self::default() }
+        Self {
+            next_ino: 2,
+            things: BTreeMap::from([(1, Thing::Directory)]),
+            nodes,
+            page_slots,
+            ..Self::default()
+        }
     }
 
     /// Applies a command. `id` is the version that the real state machine published, if any.
@@ -95,24 +101,47 @@ impl Model {
         let mut named: BTreeMap<Ino, Vec<Name>> = BTreeMap::new();
         for ((parent, name), ino) in &self.published {
             if matches!(self.things.get(ino), Some(Thing::File(Some(_)))) {
-                named.entry(*ino).or_default().push(self.path(*parent, name));
+                named
+                    .entry(*ino)
+                    .or_default()
+                    .push(self.path(*parent, name));
             }
         }
         named
     }
 
     fn path(&self, parent: Ino, name: &Name) -> Name {
-        let above = self.path_up(parent).into_iter().rev().filter(|ino| *ino != 1).flat_map(|ino| {
-            let (_, name) = self.published.iter().find(|(_, child)| **child == ino).expect("it has a name").0;
-            [b"/".to_vec(), name.clone()].concat()
-        });
+        let above = self
+            .path_up(parent)
+            .into_iter()
+            .rev()
+            .filter(|ino| *ino != 1)
+            .flat_map(|ino| {
+                let (_, name) = self
+                    .published
+                    .iter()
+                    .find(|(_, child)| **child == ino)
+                    .expect("it has a name")
+                    .0;
+                [b"/".to_vec(), name.clone()].concat()
+            });
         above.chain(*b"/").chain(name.iter().copied()).collect()
     }
 
     /// Records the last location of files that have just lost their last name.
     fn lose(&mut self, before: &BTreeMap<Ino, Vec<Name>>, command: &Command) {
-        let is_unlink = matches!(command, Command::Mutate { op: Op::Unlink { .. }, .. });
-        let reason = if is_unlink { Reason::Removed } else { Reason::Replaced };
+        let is_unlink = matches!(
+            command,
+            Command::Mutate {
+                op: Op::Unlink { .. },
+                ..
+            }
+        );
+        let reason = if is_unlink {
+            Reason::Removed
+        } else {
+            Reason::Replaced
+        };
         for (ino, paths) in before.iter().filter(|_| self.retention_ns > 0) {
             if !self.published.values().any(|named| named == ino) {
                 let path = paths.last().expect("it had a name").clone();
@@ -125,8 +154,18 @@ impl Model {
     fn retire(&mut self, id: FileId, size: u64, slots: Slots, origin: Option<(Name, Reason)>) {
         let lived = self.now_s - self.born.get(&id).copied().unwrap_or(0);
         match origin.filter(|_| self.retention_ns > 0) {
-            Some((path, reason)) if lived >= 10 || self.trash.values().filter(|t| t.path == path).count() < 8 => {
-                self.trash.insert(id, Trashed { path, reason, slots, size });
+            Some((path, reason))
+                if lived >= 10 || self.trash.values().filter(|t| t.path == path).count() < 8 =>
+            {
+                self.trash.insert(
+                    id,
+                    Trashed {
+                        path,
+                        reason,
+                        slots,
+                        size,
+                    },
+                );
             }
             Some(_) | None => drop(self.garbage.insert(id, slots)),
         }
@@ -134,14 +173,22 @@ impl Model {
 
     fn run(&mut self, now_ns: i64, command: &Command, id: Option<FileId>) -> Answer {
         match command {
-            Command::Mutate { session, op, .. } if self.sessions.contains(&session.0) => self.op(session.0, op, id),
+            Command::Mutate { session, op, .. } if self.sessions.contains(&session.0) => {
+                self.op(session.0, op, id)
+            }
             Command::Mutate { .. } => Err(ErrorCode::SessionExpired),
             Command::CloseSession { session } => {
                 self.sessions.remove(&session.0);
                 self.writers.retain(|_, writer| writer.session != session.0);
                 // What its writers left behind is not deleted, because an upload may be resumed.
-                let left: Vec<u8> = self.chunks.keys().copied().filter(|chunk| self.refs(*chunk) == 0).collect();
-                left.iter().for_each(|chunk| drop(self.chunks.remove(chunk)));
+                let left: Vec<u8> = self
+                    .chunks
+                    .keys()
+                    .copied()
+                    .filter(|chunk| self.refs(*chunk) == 0)
+                    .collect();
+                left.iter()
+                    .for_each(|chunk| drop(self.chunks.remove(chunk)));
                 Ok((None, false))
             }
             Command::Rebalance { change } => {
@@ -150,7 +197,9 @@ impl Model {
             }
             Command::SetNodeHealth { node, health, .. } => self.set_health(node.0, *health),
             Command::Administer { node, action } => self.administer(now_ns, node.0, *action),
-            Command::DoomUnknown { node, .. } if self.nodes[&node.0].admin == Admin::Decommissioned => {
+            Command::DoomUnknown { node, .. }
+                if self.nodes[&node.0].admin == Admin::Decommissioned =>
+            {
                 Err(ErrorCode::NotFound)
             }
             other => {
@@ -162,7 +211,9 @@ impl Model {
 
     fn chunk_command(&mut self, command: &Command) {
         match command {
-            Command::CommitChunks { receipts } => receipts.iter().for_each(|receipt| self.receipt(receipt)),
+            Command::CommitChunks { receipts } => {
+                receipts.iter().for_each(|receipt| self.receipt(receipt))
+            }
             Command::ReplicasAdded { replicas } => {
                 for (chunk, node) in replicas
                     .iter()
@@ -174,9 +225,13 @@ impl Model {
                 }
             }
             Command::ReplicasLost { node, chunks } => chunks.iter().for_each(|chunk| {
-                self.chunks.get_mut(&chunk.0[0]).map(|holders| holders.remove(&node.0));
+                self.chunks
+                    .get_mut(&chunk.0[0])
+                    .map(|holders| holders.remove(&node.0));
             }),
-            Command::ReleaseVersions { file_ids } => self.garbage.retain(|id, _| !file_ids.contains(id)),
+            Command::ReleaseVersions { file_ids } => {
+                self.garbage.retain(|id, _| !file_ids.contains(id))
+            }
             Command::SetTrashRetention { retention_ns } => self.retention_ns = *retention_ns,
             Command::DropTrash { file_ids } => {
                 for id in file_ids {
@@ -186,7 +241,9 @@ impl Model {
                 }
             }
             Command::ConfirmDeleted { node, chunks } => {
-                self.doomed.retain(|(holder, n)| *holder != node.0 || !chunks.contains(&super::lab::chunk_id(*n)));
+                self.doomed.retain(|(holder, n)| {
+                    *holder != node.0 || !chunks.contains(&super::lab::chunk_id(*n))
+                });
             }
             Command::DoomUnknown { node, chunks } => {
                 for (chunk, file) in chunks {
@@ -202,8 +259,13 @@ impl Model {
     fn receipt(&mut self, receipt: &Receipt) {
         let chunk = receipt.chunk.0[0];
         if !self.chunks.contains_key(&chunk) {
-            let usable = receipt.replicas.iter().any(|node| self.may_hold(chunk, node.0));
-            let Some(writer) = self.writers.get_mut(&receipt.file).filter(|_| usable) else { return };
+            let usable = receipt
+                .replicas
+                .iter()
+                .any(|node| self.may_hold(chunk, node.0));
+            let Some(writer) = self.writers.get_mut(&receipt.file).filter(|_| usable) else {
+                return;
+            };
             writer.held.insert(chunk);
             self.chunks.insert(chunk, BTreeSet::new());
         } else if self.versions_with(chunk) == 0
@@ -211,7 +273,10 @@ impl Model {
         {
             writer.held.insert(chunk);
         }
-        receipt.replicas.iter().for_each(|node| self.hold(chunk, node.0));
+        receipt
+            .replicas
+            .iter()
+            .for_each(|node| self.hold(chunk, node.0));
     }
 
     fn hold(&mut self, chunk: u8, node: u32) {
@@ -238,13 +303,23 @@ impl Model {
 
     /// What a session finds under a name, and whether it is published.
     pub(super) fn find(&self, session: u64, parent: Ino, name: &[u8]) -> Option<(Ino, bool)> {
-        let reserved = self.reserved.get(&(parent, name.to_vec(), session)).map(|ino| (*ino, false));
-        reserved.or_else(|| self.published.get(&(parent, name.to_vec())).map(|ino| (*ino, true)))
+        let reserved = self
+            .reserved
+            .get(&(parent, name.to_vec(), session))
+            .map(|ino| (*ino, false));
+        reserved.or_else(|| {
+            self.published
+                .get(&(parent, name.to_vec()))
+                .map(|ino| (*ino, true))
+        })
     }
 
     fn is_taken(&self, parent: Ino, name: &[u8]) -> bool {
         self.published.contains_key(&(parent, name.to_vec()))
-            || self.reserved.keys().any(|(p, n, _)| *p == parent && n == name)
+            || self
+                .reserved
+                .keys()
+                .any(|(p, n, _)| *p == parent && n == name)
     }
 
     fn is_occupied(&self, ino: Ino) -> bool {
@@ -254,10 +329,16 @@ impl Model {
 
     pub(super) fn nlink(&self, ino: Ino) -> u32 {
         let names = if self.is_directory(ino) {
-            let inside = |((parent, _), child): (&(Ino, Name), &Ino)| *parent == ino && self.is_directory(*child);
+            let inside = |((parent, _), child): (&(Ino, Name), &Ino)| {
+                *parent == ino && self.is_directory(*child)
+            };
             2 + self.published.iter().filter(|entry| inside(*entry)).count()
         } else {
-            self.published.values().chain(self.reserved.values()).filter(|named| **named == ino).count()
+            self.published
+                .values()
+                .chain(self.reserved.values())
+                .filter(|named| **named == ino)
+                .count()
         };
         u32::try_from(names).expect("small trees")
     }
@@ -266,7 +347,11 @@ impl Model {
     fn path_up(&self, mut ino: Ino) -> Vec<Ino> {
         let mut path = vec![ino];
         while ino != 1 {
-            let above = self.published.iter().find(|(_, child)| **child == ino).map(|((parent, _), _)| *parent);
+            let above = self
+                .published
+                .iter()
+                .find(|(_, child)| **child == ino)
+                .map(|((parent, _), _)| *parent);
             ino = above.expect("a directory has a name");
             path.push(ino);
         }
@@ -281,18 +366,36 @@ impl Model {
 
     fn op(&mut self, session: u64, op: &Op, id: Option<FileId>) -> Answer {
         match op {
-            Op::Create { parent, name, exclusive, file_id, .. } => {
+            Op::Create {
+                parent,
+                name,
+                exclusive,
+                file_id,
+                ..
+            } => {
                 self.directory(parent.0)?;
                 if *exclusive && self.is_taken(parent.0, name) {
                     return Err(ErrorCode::AlreadyExists);
                 }
                 if let Some((ino, _)) = self.find(session, parent.0, name) {
-                    return if self.is_directory(ino) { Err(ErrorCode::IsDirectory) } else { Ok((Some(ino), true)) };
+                    return if self.is_directory(ino) {
+                        Err(ErrorCode::IsDirectory)
+                    } else {
+                        Ok((Some(ino), true))
+                    };
                 }
                 let ino = self.new_thing(Thing::File(None));
                 self.reserved.insert((parent.0, name.clone(), session), ino);
                 self.hidden.insert(ino, session);
-                self.writers.insert(*file_id, Writer { session, ino, held: BTreeSet::new(), last: None });
+                self.writers.insert(
+                    *file_id,
+                    Writer {
+                        session,
+                        ino,
+                        held: BTreeSet::new(),
+                        last: None,
+                    },
+                );
                 Ok((Some(ino), false))
             }
             Op::Mkdir { parent, name, .. } => {
@@ -307,7 +410,9 @@ impl Model {
             Op::Link { ino, parent, name } => self.link(session, ino.0, parent.0, name),
             Op::Unlink { parent, name } => {
                 self.directory(parent.0)?;
-                let (ino, is_published) = self.find(session, parent.0, name).ok_or(ErrorCode::NotFound)?;
+                let (ino, is_published) = self
+                    .find(session, parent.0, name)
+                    .ok_or(ErrorCode::NotFound)?;
                 if self.is_directory(ino) {
                     return Err(ErrorCode::IsDirectory);
                 }
@@ -316,7 +421,9 @@ impl Model {
             }
             Op::Rmdir { parent, name } => {
                 self.directory(parent.0)?;
-                let (ino, is_published) = self.find(session, parent.0, name).ok_or(ErrorCode::NotFound)?;
+                let (ino, is_published) = self
+                    .find(session, parent.0, name)
+                    .ok_or(ErrorCode::NotFound)?;
                 self.directory(ino)?;
                 if self.is_occupied(ino) {
                     return Err(ErrorCode::NotEmpty);
@@ -324,8 +431,16 @@ impl Model {
                 self.remove_name(session, parent.0, name, is_published);
                 Ok((None, false))
             }
-            Op::Rename { parent, name, new_parent, new_name, no_replace, exchange } => {
-                let (from, to) = ((parent.0, name.clone()), (new_parent.0, new_name.clone()));
+            Op::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                no_replace,
+                exchange,
+            } => {
+                let from = (parent.0, name.clone());
+                let to = (new_parent.0, new_name.clone());
                 self.rename(session, from, to, *no_replace, *exchange)
             }
             Op::OpenWrite { ino, file_id } => {
@@ -333,23 +448,56 @@ impl Model {
                 if self.is_directory(ino.0) {
                     return Err(ErrorCode::IsDirectory);
                 }
-                self.writers.insert(*file_id, Writer { session, ino: ino.0, held: BTreeSet::new(), last: None });
+                self.writers.insert(
+                    *file_id,
+                    Writer {
+                        session,
+                        ino: ino.0,
+                        held: BTreeSet::new(),
+                        last: None,
+                    },
+                );
                 Ok((Some(ino.0), false))
             }
-            Op::CommitFile { file_id, size, chunks, done, .. } => {
-                self.commit(session, *file_id, *size, chunks, *done, id)
-            }
-            Op::CommitChanges { file_id, base, size, chunks: changed, done, .. } => {
-                let writer = self.writers.get(file_id).filter(|writer| writer.session == session);
+            Op::CommitFile {
+                file_id,
+                size,
+                chunks,
+                done,
+                ..
+            } => self.commit(session, *file_id, *size, chunks, *done, id),
+            Op::CommitChanges {
+                file_id,
+                base,
+                size,
+                chunks: changed,
+                done,
+                ..
+            } => {
+                let writer = self
+                    .writers
+                    .get(file_id)
+                    .filter(|writer| writer.session == session);
                 let ino = writer.ok_or(ErrorCode::Stale)?.ino;
-                let Some(Thing::File(current)) = self.things.get(&ino) else { panic!("a writer writes a file") };
+                let Some(Thing::File(current)) = self.things.get(&ino) else {
+                    panic!("a writer writes a file")
+                };
                 let nothing = Slots::new();
                 let before = match base.is_zero() {
                     true => &nothing,
-                    false => self.versions().find(|(id, _)| *id == base).ok_or(ErrorCode::Stale)?.1,
+                    false => {
+                        self.versions()
+                            .find(|(id, _)| *id == base)
+                            .ok_or(ErrorCode::Stale)?
+                            .1
+                    }
                 };
-                let mut chunks: Vec<_> = before.iter().map(|n| super::lab::stored(*n, &[])).collect();
-                chunks.resize(usize::try_from(size.div_ceil(100)).expect("few"), super::lab::stored(0, &[]));
+                let mut chunks: Vec<_> =
+                    before.iter().map(|n| super::lab::stored(*n, &[])).collect();
+                chunks.resize(
+                    usize::try_from(size.div_ceil(100)).expect("few"),
+                    super::lab::stored(0, &[]),
+                );
                 for (index, chunk) in changed {
                     // Only a base that is not the current version has too few slots.
                     *chunks.get_mut(*index as usize).ok_or(ErrorCode::Stale)? = chunk.clone();
@@ -366,23 +514,43 @@ impl Model {
                 self.commit(session, *file_id, *size, &chunks, *done, id)
             }
             Op::LeaveFile { file_id } => {
-                if self.writers.get(file_id).is_some_and(|writer| writer.session != session) {
+                if self
+                    .writers
+                    .get(file_id)
+                    .is_some_and(|writer| writer.session != session)
+                {
                     return Err(ErrorCode::Stale);
                 }
                 self.writers.remove(file_id);
-                let left: Vec<u8> = self.chunks.keys().copied().filter(|chunk| self.refs(*chunk) == 0).collect();
-                left.iter().for_each(|chunk| drop(self.chunks.remove(chunk)));
+                let left: Vec<u8> = self
+                    .chunks
+                    .keys()
+                    .copied()
+                    .filter(|chunk| self.refs(*chunk) == 0)
+                    .collect();
+                left.iter()
+                    .for_each(|chunk| drop(self.chunks.remove(chunk)));
                 Ok((None, false))
             }
             Op::AbortFile { file_id } => {
-                if self.writers.get(file_id).is_some_and(|writer| writer.session != session) {
+                if self
+                    .writers
+                    .get(file_id)
+                    .is_some_and(|writer| writer.session != session)
+                {
                     return Err(ErrorCode::Stale);
                 }
                 self.writers.remove(file_id);
                 Ok((None, false))
             }
-            Op::Restore { file_id, parent, name } => {
-                let Some(entry) = self.trash.get(file_id).cloned() else { return Err(ErrorCode::NotFound) };
+            Op::Restore {
+                file_id,
+                parent,
+                name,
+            } => {
+                let Some(entry) = self.trash.get(file_id).cloned() else {
+                    return Err(ErrorCode::NotFound);
+                };
                 self.directory(parent.0)?;
                 if self.is_taken(parent.0, name) {
                     return Err(ErrorCode::AlreadyExists);
@@ -398,8 +566,13 @@ impl Model {
     }
 
     fn visible(&self, session: u64, ino: Ino) -> Result<(), ErrorCode> {
-        let is_there = self.things.contains_key(&ino) && self.hidden.get(&ino).is_none_or(|owner| *owner == session);
-        if is_there { Ok(()) } else { Err(ErrorCode::NotFound) }
+        let is_there = self.things.contains_key(&ino)
+            && self.hidden.get(&ino).is_none_or(|owner| *owner == session);
+        if is_there {
+            Ok(())
+        } else {
+            Err(ErrorCode::NotFound)
+        }
     }
 
     fn link(&mut self, session: u64, ino: Ino, parent: Ino, name: &Name) -> Answer {
@@ -423,12 +596,17 @@ impl Model {
     }
 
     fn remove_name(&mut self, session: u64, parent: Ino, name: &Name, is_published: bool) {
-        let (key, reserved) = ((parent, name.clone()), (parent, name.clone(), session));
+        let key = (parent, name.clone());
+        let reserved = (parent, name.clone(), session);
         if is_published {
             self.published.remove(&key);
         } else {
             self.reserved.remove(&reserved);
-            if self.replaced.remove(&reserved).is_some_and(|old| self.published.get(&key) == Some(&old)) {
+            if self
+                .replaced
+                .remove(&reserved)
+                .is_some_and(|old| self.published.get(&key) == Some(&old))
+            {
                 self.published.remove(&key);
             }
         }
@@ -437,23 +615,38 @@ impl Model {
     /// Something is moved to a name: all who have reserved it lose it.
     fn take(&mut self, (parent, name): &(Ino, Name)) {
         let is_it = |key: &(Ino, Name, u64)| (key.0, &key.1) == (*parent, name);
-        let losers: Vec<Ino> = self.reserved.iter().filter(|(key, _)| is_it(key)).map(|(_, ino)| *ino).collect();
+        let losers: Vec<Ino> = self
+            .reserved
+            .iter()
+            .filter(|(key, _)| is_it(key))
+            .map(|(_, ino)| *ino)
+            .collect();
         self.reserved.retain(|key, _| !is_it(key));
         self.replaced.retain(|key, _| !is_it(key));
         for ino in losers {
             if self.retention_ns > 0 && self.nlink(ino) == 0 {
-                self.lost.insert(ino, (self.path(*parent, name), Reason::Replaced));
+                self.lost
+                    .insert(ino, (self.path(*parent, name), Reason::Replaced));
             }
         }
     }
 
-    fn rename(&mut self, session: u64, from: (Ino, Name), to: (Ino, Name), no_replace: bool, exchange: bool) -> Answer {
+    fn rename(
+        &mut self,
+        session: u64,
+        from: (Ino, Name),
+        to: (Ino, Name),
+        no_replace: bool,
+        exchange: bool,
+    ) -> Answer {
         if no_replace && exchange {
             return Err(ErrorCode::InvalidArgument);
         }
         self.directory(from.0)?;
         self.directory(to.0)?;
-        let (source, source_published) = self.find(session, from.0, &from.1).ok_or(ErrorCode::NotFound)?;
+        let (source, source_published) = self
+            .find(session, from.0, &from.1)
+            .ok_or(ErrorCode::NotFound)?;
         if no_replace && self.is_taken(to.0, &to.1) {
             return Err(ErrorCode::AlreadyExists);
         }
@@ -516,13 +709,23 @@ impl Model {
         done: bool,
         id: Option<FileId>,
     ) -> Answer {
-        let writer = self.writers.get(&file_id).filter(|writer| writer.session == session).ok_or(ErrorCode::Stale)?;
+        let writer = self
+            .writers
+            .get(&file_id)
+            .filter(|writer| writer.session == session)
+            .ok_or(ErrorCode::Stale)?;
         let ino = writer.ino;
-        if size.div_ceil(100) != chunks.len() as u64 || !chunks.iter().all(|chunk| self.is_durable(chunk, chunks)) {
+        if size.div_ceil(100) != chunks.len() as u64
+            || !chunks.iter().all(|chunk| self.is_durable(chunk, chunks))
+        {
             return Err(ErrorCode::InvalidArgument);
         }
-        let mut names: Vec<_> =
-            self.reserved.iter().filter(|(_, named)| **named == ino).map(|((p, n, _), _)| (*p, n.clone())).collect();
+        let mut names: Vec<_> = self
+            .reserved
+            .iter()
+            .filter(|(_, named)| **named == ino)
+            .map(|((p, n, _), _)| (*p, n.clone()))
+            .collect();
         if size == 0 && self.hidden.contains_key(&ino) {
             // An empty file replaces only what its session has replaced before.
             names.retain(|(parent, name)| !self.is_beaten(&(*parent, name.clone(), session)));
@@ -536,28 +739,53 @@ impl Model {
         for chunk in chunks.iter().filter(|chunk| !chunk.chunk.is_zero()) {
             let number = chunk.chunk.0[0];
             self.chunks.entry(number).or_default();
-            chunk.replicas.iter().for_each(|node| self.hold(number, node.0));
+            chunk
+                .replicas
+                .iter()
+                .for_each(|node| self.hold(number, node.0));
         }
         let slots: Slots = chunks.iter().map(|chunk| chunk.chunk.0[0]).collect();
-        let Some(Thing::File(content)) = self.things.get_mut(&ino) else { panic!("a writer writes a file") };
-        if content.as_ref().is_none_or(|(_, s, c)| (s, c) != (&size, &slots)) {
+        let Some(Thing::File(content)) = self.things.get_mut(&ino) else {
+            panic!("a writer writes a file")
+        };
+        if content
+            .as_ref()
+            .is_none_or(|(_, s, c)| (s, c) != (&size, &slots))
+        {
             let id = id.expect("a publication has an id");
             let old = content.replace((id, size, slots.clone()));
-            self.share_pages(id, &slots, old.as_ref().map(|(old, _, slots)| (*old, slots)));
+            self.share_pages(
+                id,
+                &slots,
+                old.as_ref().map(|(old, _, slots)| (*old, slots)),
+            );
             self.born.insert(id, self.now_s);
             if let Some(writer) = self.writers.get_mut(&file_id) {
                 writer.held.retain(|chunk| !slots.contains(chunk));
             }
-            let last = self.writers.get_mut(&file_id).and_then(|writer| writer.last.replace(id));
+            let last = self
+                .writers
+                .get_mut(&file_id)
+                .and_then(|writer| writer.last.replace(id));
             if let Some((old, size, slots)) = old {
                 assert_ne!(old, id, "a publication has an id of its own");
-                let at = self.named_files().remove(&ino).and_then(|paths| paths.into_iter().next());
-                let origin = self.lost.get(&ino).cloned().or_else(|| Some((at?, Reason::Replaced)));
+                let at = self
+                    .named_files()
+                    .remove(&ino)
+                    .and_then(|paths| paths.into_iter().next());
+                let origin = self
+                    .lost
+                    .get(&ino)
+                    .cloned()
+                    .or_else(|| Some((at?, Reason::Replaced)));
                 self.retire(old, size, slots, origin.filter(|_| last != Some(old)));
             }
             self.hidden.remove(&ino);
             self.forget_reserved(ino);
-            for name in names.into_iter().filter(|(parent, _)| self.things.contains_key(parent)) {
+            for name in names
+                .into_iter()
+                .filter(|(parent, _)| self.things.contains_key(parent))
+            {
                 self.published.insert(name, ino);
             }
         }
@@ -574,16 +802,25 @@ impl Model {
     }
 
     fn has_beaten_name(&self, ino: Ino) -> bool {
-        self.reserved.iter().any(|(reserved, named)| *named == ino && self.is_beaten(reserved))
+        self.reserved
+            .iter()
+            .any(|(reserved, named)| *named == ino && self.is_beaten(reserved))
     }
 
     /// Whether a slot may be published: a hole, a chunk that a version lists, or one with enough copies. A chunk in
     /// several slots needs to name its copies only in the first one.
     fn is_durable(&self, chunk: &CommittedChunk, all: &[CommittedChunk]) -> bool {
         let number = chunk.chunk.0[0];
-        let first = all.iter().find(|other| other.chunk == chunk.chunk).expect("it is itself among them");
+        let first = all
+            .iter()
+            .find(|other| other.chunk == chunk.chunk)
+            .expect("it is itself among them");
         let mut holders = self.chunks.get(&number).cloned().unwrap_or_default();
-        let named = first.replicas.iter().map(|node| node.0).filter(|node| self.may_hold(number, *node));
+        let named = first
+            .replicas
+            .iter()
+            .map(|node| node.0)
+            .filter(|node| self.may_hold(number, *node));
         holders.extend(named);
         number == 0 || self.versions_with(number) > 0 || holders.len() >= 2
     }
@@ -609,37 +846,64 @@ impl Model {
 
     /// Every version with its slots.
     pub(super) fn versions(&self) -> impl Iterator<Item = (&FileId, &Slots)> {
-        self.current().chain(&self.garbage).chain(self.trash.iter().map(|(id, entry)| (id, &entry.slots)))
+        self.current()
+            .chain(&self.garbage)
+            .chain(self.trash.iter().map(|(id, entry)| (id, &entry.slots)))
     }
 
     /// Slots that list a chunk, counting each page once.
     fn versions_with(&self, chunk: u8) -> usize {
-        let pages = self.versions().flat_map(|(id, slots)| self.pages[id].iter().zip(slots.chunks(self.page_slots)));
+        let pages = self
+            .versions()
+            .flat_map(|(id, slots)| self.pages[id].iter().zip(slots.chunks(self.page_slots)));
         let pages: BTreeMap<_, _> = pages.collect();
-        pages.values().copied().flatten().filter(|slot| **slot == chunk).count()
+        pages
+            .values()
+            .copied()
+            .flatten()
+            .filter(|slot| **slot == chunk)
+            .count()
     }
 
     fn is_held(&self, chunk: u8) -> bool {
-        self.writers.values().any(|writer| writer.held.contains(&chunk))
+        self.writers
+            .values()
+            .any(|writer| writer.held.contains(&chunk))
     }
 
     /// Whether a file lists a chunk, or at least the trash does, or only garbage.
     pub(super) fn standing(&self, chunk: u8) -> (bool, bool, bool) {
         let is_published = self.current().any(|(_, slots)| slots.contains(&chunk));
-        let is_trash = self.trash.values().any(|entry| entry.slots.contains(&chunk));
+        let is_trash = self
+            .trash
+            .values()
+            .any(|entry| entry.slots.contains(&chunk));
         let is_garbage = self.garbage.values().any(|slots| slots.contains(&chunk));
         let is_needed = is_published || self.is_held(chunk);
-        (is_published, !is_needed && is_trash, !is_needed && !is_trash && is_garbage)
+        (
+            is_published,
+            !is_needed && is_trash,
+            !is_needed && !is_trash && is_garbage,
+        )
     }
 
     pub(super) fn refs(&self, chunk: u8) -> usize {
-        let held = self.writers.values().filter(|writer| writer.held.contains(&chunk)).count();
+        let held = self
+            .writers
+            .values()
+            .filter(|writer| writer.held.contains(&chunk))
+            .count();
         self.versions_with(chunk) + held
     }
 
     /// Removes everything that nothing holds any more.
     fn sweep(&mut self) {
-        let dead: Vec<Ino> = self.things.keys().copied().filter(|ino| !self.is_alive(*ino)).collect();
+        let dead: Vec<Ino> = self
+            .things
+            .keys()
+            .copied()
+            .filter(|ino| !self.is_alive(*ino))
+            .collect();
         for ino in dead {
             let origin = self.lost.remove(&ino);
             if let Some(Thing::File(Some((id, size, slots)))) = self.things.remove(&ino) {
@@ -648,16 +912,23 @@ impl Model {
             self.hidden.remove(&ino);
             self.forget_reserved(ino);
         }
-        let unused: Vec<u8> = self.chunks.keys().copied().filter(|chunk| self.refs(*chunk) == 0).collect();
+        let unused: Vec<u8> = self
+            .chunks
+            .keys()
+            .copied()
+            .filter(|chunk| self.refs(*chunk) == 0)
+            .collect();
         for chunk in unused {
             let holders = self.chunks.remove(&chunk).unwrap_or_default();
-            self.doomed.extend(holders.into_iter().map(|node| (node, chunk)));
+            self.doomed
+                .extend(holders.into_iter().map(|node| (node, chunk)));
         }
     }
 
     fn forget_reserved(&mut self, ino: Ino) {
         self.reserved.retain(|_, named| *named != ino);
-        self.replaced.retain(|key, _| self.reserved.contains_key(key));
+        self.replaced
+            .retain(|key, _| self.reserved.contains_key(key));
     }
 
     fn is_alive(&self, ino: Ino) -> bool {

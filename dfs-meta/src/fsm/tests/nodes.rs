@@ -22,36 +22,71 @@ pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
 fn a_uuid_keeps_its_number() {
     let mut lab = Lab::new();
     let reply = lab.must(register(1, "renamed", "elsewhere:4000"));
-    assert_eq!(reply, Reply::Node { node: NodeId(1), created: false });
+    assert_eq!(
+        reply,
+        Reply::Node {
+            node: NodeId(1),
+            created: false
+        }
+    );
     let node = lab.state.node(NodeId(1)).expect("registered");
-    assert_eq!((node.name.as_str(), node.rack.as_str(), node.incarnation), ("renamed", "r", 77));
-    assert_eq!(lab.must(register(9, "new", "new:4000")), Reply::Node { node: NodeId(5), created: true });
+    assert_eq!(
+        (node.name.as_str(), node.rack.as_str(), node.incarnation),
+        ("renamed", "r", 77)
+    );
+    assert_eq!(
+        lab.must(register(9, "new", "new:4000")),
+        Reply::Node {
+            node: NodeId(5),
+            created: true
+        }
+    );
 }
 
 #[test]
 fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
     let mut lab = Lab::new();
-    let refusal = lab.apply(register(9, "storage-1", "new:4000")).expect_err("taken");
+    let refusal = lab
+        .apply(register(9, "storage-1", "new:4000"))
+        .expect_err("taken");
     assert_eq!(refusal.code, ErrorCode::AlreadyExists);
-    assert!(refusal.message.contains("node 1 (storage-1 at host-1:4000) is alive"), "{refusal}");
+    assert!(
+        refusal
+            .message
+            .contains("node 1 (storage-1 at host-1:4000) is alive"),
+        "{refusal}"
+    );
     assert!(lab.apply(register(9, "new", "host-1:4000")).is_err());
     lab.set_health(1, Health::Suspect);
     lab.must(register(9, "storage-1", "host-1:4000"));
     assert_eq!(lab.node(1).health, Health::Dead);
-    assert!(lab.apply(lab.register(1)).is_err(), "the old one finds its name taken");
+    assert!(
+        lab.apply(lab.register(1)).is_err(),
+        "the old one finds its name taken"
+    );
 }
 
 #[test]
 fn a_silent_node_keeps_its_name_from_other_machines_until_it_is_dead() {
     let mut lab = Lab::new();
     let until_ns = lab.now_ns + 60_000_000_000;
-    lab.administer(1, Action::StartMaintenance { until_ns }).expect("a minute");
+    lab.administer(1, Action::StartMaintenance { until_ns })
+        .expect("a minute");
     for (node, known) in [(1, 1_u8), (2, 2)] {
         lab.set_health(node, Health::Suspect);
-        let refusal = lab.apply(register(9, &format!("storage-{node}"), "new:4000")).expect_err("it may return");
+        let refusal = lab
+            .apply(register(9, &format!("storage-{node}"), "new:4000"))
+            .expect_err("it may return");
         assert_eq!(refusal.code, ErrorCode::AlreadyExists);
-        assert!(refusal.message.contains("give this one a name of its own"), "{refusal}");
-        assert_eq!(lab.node(node).health, Health::Suspect, "and none of its chunks is copied");
+        assert!(
+            refusal.message.contains("give this one a name of its own"),
+            "{refusal}"
+        );
+        assert_eq!(
+            lab.node(node).health,
+            Health::Suspect,
+            "and none of its chunks is copied"
+        );
         lab.must(lab.register(known));
     }
     lab.set_health(2, Health::Dead);
@@ -61,18 +96,31 @@ fn a_silent_node_keeps_its_name_from_other_machines_until_it_is_dead() {
 #[test]
 fn a_node_needs_a_uuid_a_name_and_an_address() {
     let mut lab = Lab::new();
-    for command in
-        [register(0, "a", "a:1"), register(9, "", "a:1"), register(9, "a", ""), register(9, &"x".repeat(300), "a:1")]
-    {
-        assert_eq!(lab.apply(command).expect_err("refused").code, ErrorCode::InvalidArgument);
+    for command in [
+        register(0, "a", "a:1"),
+        register(9, "", "a:1"),
+        register(9, "a", ""),
+        register(9, &"x".repeat(300), "a:1"),
+    ] {
+        assert_eq!(
+            lab.apply(command).expect_err("refused").code,
+            ErrorCode::InvalidArgument
+        );
     }
 }
 
 #[test]
 fn health_changes_only_from_what_it_was_decided_on() {
     let mut lab = Lab::new();
-    let set = |from, health| Command::SetNodeHealth { node: NodeId(1), health, from };
-    let code = lab.apply(set(Health::Suspect, Health::Dead)).expect_err("is alive").code;
+    let set = |from, health| Command::SetNodeHealth {
+        node: NodeId(1),
+        health,
+        from,
+    };
+    let code = lab
+        .apply(set(Health::Suspect, Health::Dead))
+        .expect_err("is alive")
+        .code;
     assert_eq!(code, ErrorCode::Stale);
     lab.must(set(Health::Alive, Health::Suspect));
     lab.must(lab.register(1));
@@ -82,11 +130,23 @@ fn health_changes_only_from_what_it_was_decided_on() {
 #[test]
 fn a_node_that_stops_is_suspect_at_once() {
     let mut lab = Lab::new();
-    let stop = |incarnation| Command::DeregisterNode { node: NodeId(2), incarnation };
-    assert_eq!(lab.apply(stop(9)).expect_err("another process").code, ErrorCode::Stale);
+    let stop = |incarnation| Command::DeregisterNode {
+        node: NodeId(2),
+        incarnation,
+    };
+    assert_eq!(
+        lab.apply(stop(9)).expect_err("another process").code,
+        ErrorCode::Stale
+    );
     lab.must(stop(2));
     assert_eq!(lab.node(2).health, Health::Suspect);
-    assert!(lab.apply(Command::DeregisterNode { node: NodeId(50), incarnation: 0 }).is_err());
+    assert!(
+        lab.apply(Command::DeregisterNode {
+            node: NodeId(50),
+            incarnation: 0
+        })
+        .is_err()
+    );
 }
 
 #[test]
@@ -94,7 +154,11 @@ fn nodes_know_how_much_they_hold() {
     let mut lab = Lab::new();
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1, 2]);
-    let holds = |lab: &Lab, n| lab.state.node(NodeId(n)).map(|node| (node.chunk_count, node.chunk_bytes));
+    let holds = |lab: &Lab, n| {
+        lab.state
+            .node(NodeId(n))
+            .map(|node| (node.chunk_count, node.chunk_bytes))
+    };
     assert_eq!(holds(&lab, 1), Some((2, 200)));
     assert_eq!(holds(&lab, 4), Some((0, 0)));
 }

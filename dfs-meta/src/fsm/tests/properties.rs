@@ -7,7 +7,10 @@ use dfs_common::{ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, node::
 use proptest::prelude::*;
 
 use super::{
-    super::{Action, Batch, Command, CommittedChunk, Fact, Op, Outcome, RebalanceChange, Reply, State, check::check},
+    super::{
+        Action, Batch, Command, CommittedChunk, Fact, Op, Outcome, RebalanceChange, Reply, State,
+        check::check,
+    },
     lab::*,
     model::{Model, Thing},
 };
@@ -40,7 +43,9 @@ impl Run {
         lab.state.page_slots = page_slots;
         let mut model = Model::new(page_slots);
         let sessions = std::array::from_fn(|n| lab.session(u8::try_from(n).expect("few") + 1));
-        model.sessions.extend(sessions.iter().map(|session| session.0));
+        model
+            .sessions
+            .extend(sessions.iter().map(|session| session.0));
         model.retention_ns = 1;
         lab.must(Command::SetTrashRetention { retention_ns: 1 });
         let first_event = lab.state.last_event();
@@ -57,19 +62,36 @@ impl Run {
     }
 
     fn directory(&self, n: u8) -> InodeId {
-        let directories: Vec<u64> =
-            self.model.things.keys().copied().filter(|ino| self.model.is_directory(*ino)).collect();
-        if n >= 245 { InodeId(u64::from(n - 244)) } else { InodeId(pick(&directories, n).unwrap_or(1)) }
+        let directories: Vec<u64> = self
+            .model
+            .things
+            .keys()
+            .copied()
+            .filter(|ino| self.model.is_directory(*ino))
+            .collect();
+        if n >= 245 {
+            InodeId(u64::from(n - 244))
+        } else {
+            InodeId(pick(&directories, n).unwrap_or(1))
+        }
     }
 
     fn inode(&self, n: u8) -> InodeId {
         let all: Vec<u64> = self.model.things.keys().copied().collect();
-        if n >= 250 { InodeId(u64::from(n)) } else { InodeId(pick(&all, n).unwrap_or(1)) }
+        if n >= 250 {
+            InodeId(u64::from(n))
+        } else {
+            InodeId(pick(&all, n).unwrap_or(1))
+        }
     }
 
     /// A pending version, mostly of this session.
     fn writer(&self, session: SessionId, n: u8) -> FileId {
-        let own = self.model.writers.iter().filter(|(_, writer)| n >= 230 || writer.session == session.0);
+        let own = self
+            .model
+            .writers
+            .iter()
+            .filter(|(_, writer)| n >= 230 || writer.session == session.0);
         pick(&own.map(|(id, _)| *id).collect::<Vec<_>>(), n).unwrap_or(file_id(9999))
     }
 
@@ -77,14 +99,22 @@ impl Run {
     fn publication(&self, raw: &Raw, writer: FileId, done: bool) -> Op {
         let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
         let chunk = |n: u8, nodes: &[u32]| match n % 7 {
-            0 => CommittedChunk { length: 0, ..stored(0, &[]) },
+            0 => CommittedChunk {
+                length: 0,
+                ..stored(0, &[])
+            },
             n => stored(n, nodes),
         };
-        let thing = self.model.writers.get(&writer).and_then(|writer| self.model.things.get(&writer.ino));
+        let thing = self
+            .model
+            .writers
+            .get(&writer)
+            .and_then(|writer| self.model.things.get(&writer.ino));
         let slots = match thing {
             Some(Thing::File(Some((base, _, slots)))) if raw[7] & 8 != 0 => {
                 let mut slots: Vec<_> = slots.iter().map(|n| chunk(*n, &[])).collect();
-                let (at, new) = (slots.len().min(usize::from(raw[3] % 8)), chunk(raw[4], &nodes));
+                let at = slots.len().min(usize::from(raw[3] % 8));
+                let new = chunk(raw[4], &nodes);
                 let mut changed = vec![(u32::try_from(at).expect("few"), new.clone())];
                 match slots.get_mut(at) {
                     Some(slot) => *slot = new,
@@ -95,12 +125,21 @@ impl Run {
                     }
                 }
                 if raw[7] & 16 != 0 {
-                    return commit_changes(writer, if raw[6] > 240 { writer } else { *base }, slots.len(), &changed);
+                    return commit_changes(
+                        writer,
+                        if raw[6] > 240 { writer } else { *base },
+                        slots.len(),
+                        &changed,
+                    );
                 }
                 slots
             }
             _ => {
-                let slots: Vec<_> = raw[3..6].iter().take(usize::from(raw[7] % 4)).map(|n| chunk(*n, &nodes)).collect();
+                let slots: Vec<_> = raw[3..6]
+                    .iter()
+                    .take(usize::from(raw[7] % 4))
+                    .map(|n| chunk(*n, &nodes))
+                    .collect();
                 if raw[7] & 32 != 0 {
                     let listed: Vec<_> = (0..).zip(slots.iter().cloned()).collect();
                     return commit_changes(writer, FileId([0; 16]), slots.len(), &listed);
@@ -122,39 +161,89 @@ impl Run {
             30 | 31 => {
                 let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
                 let file = self.writer(session, raw[4]);
-                return Command::CommitChunks { receipts: vec![receipt(raw[3] % 6 + 1, &nodes, file)] };
+                return Command::CommitChunks {
+                    receipts: vec![receipt(raw[3] % 6 + 1, &nodes, file)],
+                };
             }
-            32 => return Command::ReplicasAdded { replicas: vec![(chunk, node)] },
-            33 => return Command::ReplicasLost { node, chunks: vec![chunk] },
+            32 => {
+                return Command::ReplicasAdded {
+                    replicas: vec![(chunk, node)],
+                };
+            }
+            33 => {
+                return Command::ReplicasLost {
+                    node,
+                    chunks: vec![chunk],
+                };
+            }
             34 | 35 => {
-                let garbage = self.model.garbage.keys().copied().take(usize::from(raw[2] % 4));
+                let garbage = self
+                    .model
+                    .garbage
+                    .keys()
+                    .copied()
+                    .take(usize::from(raw[2] % 4));
                 let current = self.model.things.values().filter_map(|thing| match thing {
                     Thing::File(Some((id, _, _))) => Some(*id),
                     Thing::File(None) | Thing::Directory => None,
                 });
-                return Command::ReleaseVersions { file_ids: garbage.chain(current.take(1)).collect() };
-            }
-            36 => {
-                let doomed = self.model.doomed.iter().filter(|(holder, _)| *holder == node.0);
-                return Command::ConfirmDeleted { node, chunks: doomed.map(|(_, n)| chunk_id(*n)).collect() };
-            }
-            40 => {
-                let some = self.model.trash.keys().copied().take(usize::from(raw[2] % 3));
-                return Command::DropTrash {
-                    file_ids: some.chain(self.model.garbage.keys().copied().take(1)).collect(),
+                return Command::ReleaseVersions {
+                    file_ids: garbage.chain(current.take(1)).collect(),
                 };
             }
-            41 => return Command::SetTrashRetention { retention_ns: i64::from(raw[2] % 4) },
+            36 => {
+                let doomed = self
+                    .model
+                    .doomed
+                    .iter()
+                    .filter(|(holder, _)| *holder == node.0);
+                return Command::ConfirmDeleted {
+                    node,
+                    chunks: doomed.map(|(_, n)| chunk_id(*n)).collect(),
+                };
+            }
+            40 => {
+                let some = self
+                    .model
+                    .trash
+                    .keys()
+                    .copied()
+                    .take(usize::from(raw[2] % 3));
+                return Command::DropTrash {
+                    file_ids: some
+                        .chain(self.model.garbage.keys().copied().take(1))
+                        .collect(),
+                };
+            }
+            41 => {
+                return Command::SetTrashRetention {
+                    retention_ns: i64::from(raw[2] % 4),
+                };
+            }
             42..46 => {
                 let trash: Vec<FileId> = self.model.trash.keys().copied().collect();
                 let file_id = pick(&trash, raw[4]).unwrap_or(file_id(9999));
                 let name = NAMES[usize::from(raw[3] % 3)].as_bytes().to_vec();
-                Op::Restore { file_id, parent: self.directory(raw[2]), name }
+                Op::Restore {
+                    file_id,
+                    parent: self.directory(raw[2]),
+                    name,
+                }
             }
-            37 => return Command::DoomUnknown { node, chunks: vec![(chunk, self.writer(session, raw[4]))] },
+            37 => {
+                return Command::DoomUnknown {
+                    node,
+                    chunks: vec![(chunk, self.writer(session, raw[4]))],
+                };
+            }
             38 => {
-                let health = [Health::Alive, Health::Alive, Health::Suspect, Health::Dead][usize::from(raw[3] % 4)];
-                return Command::SetNodeHealth { node, health, from: self.model.nodes[&node.0].health };
+                let health = [Health::Alive, Health::Alive, Health::Suspect, Health::Dead]
+                    [usize::from(raw[3] % 4)];
+                return Command::SetNodeHealth {
+                    node,
+                    health,
+                    from: self.model.nodes[&node.0].health,
+                };
             }
             39 if raw[3].is_multiple_of(4) => {
                 let change = match raw[4] % 3 {
@@ -164,11 +253,21 @@ impl Run {
                 };
                 return Command::Rebalance { change };
             }
-            _ => return Command::Administer { node, action: self.action(raw) },
+            _ => {
+                return Command::Administer {
+                    node,
+                    action: self.action(raw),
+                };
+            }
         };
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
-        Command::Mutate { session, seq: *seq, acked: seq.saturating_sub(u64::from(raw[7] % 3) + 1), op }
+        Command::Mutate {
+            session,
+            seq: *seq,
+            acked: seq.saturating_sub(u64::from(raw[7] % 3) + 1),
+            op,
+        }
     }
 
     /// A decision about a node. Irreversible ones are rare.
@@ -177,7 +276,9 @@ impl Run {
             0..5 => Action::Drain,
             5 | 6 => Action::Undrain,
             7..10 => Action::FinishDrain,
-            10 => Action::StartMaintenance { until_ns: self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000 },
+            10 => Action::StartMaintenance {
+                until_ns: self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000,
+            },
             11 => Action::EndMaintenance { expired: false },
             12 => Action::EndMaintenance { expired: true },
             13 | 14 => Action::Remove { lose: false },
@@ -192,12 +293,25 @@ impl Run {
 
     /// A name, usually one that the session sees.
     fn entry(&self, session: SessionId, directory: u8, name: u8) -> (InodeId, &'static str) {
-        let published = self.model.published.keys().map(|(parent, name)| (*parent, name));
-        let own = self.model.reserved.keys().filter(|(_, _, owner)| *owner == session.0);
-        let seen: Vec<_> = published.chain(own.map(|(parent, name, _)| (*parent, name))).collect();
+        let published = self
+            .model
+            .published
+            .keys()
+            .map(|(parent, name)| (*parent, name));
+        let own = self
+            .model
+            .reserved
+            .keys()
+            .filter(|(_, _, owner)| *owner == session.0);
+        let seen: Vec<_> = published
+            .chain(own.map(|(parent, name, _)| (*parent, name)))
+            .collect();
         match pick(&seen, directory) {
             Some((parent, found)) if name >= 80 => {
-                let name = NAMES.into_iter().find(|name| name.as_bytes() == found).expect("one of ours");
+                let name = NAMES
+                    .into_iter()
+                    .find(|name| name.as_bytes() == found)
+                    .expect("one of ours");
                 (InodeId(parent), name)
             }
             Some(_) | None => (self.directory(directory), NAMES[usize::from(name % 3)]),
@@ -222,16 +336,27 @@ impl Run {
             15..18 => rename((parent, name), other),
             18 => rename_with((parent, name), other, true, raw[6] > 250),
             19 => rename_with((parent, name), other, false, true),
-            20 | 21 => Op::OpenWrite { ino: self.inode(raw[6]), file_id },
-            22 if raw[6] & 1 == 0 => Op::AbortFile { file_id: self.writer(session, raw[2]) },
-            22 => Op::LeaveFile { file_id: self.writer(session, raw[2]) },
+            20 | 21 => Op::OpenWrite {
+                ino: self.inode(raw[6]),
+                file_id,
+            },
+            22 if raw[6] & 1 == 0 => Op::AbortFile {
+                file_id: self.writer(session, raw[2]),
+            },
+            22 => Op::LeaveFile {
+                file_id: self.writer(session, raw[2]),
+            },
             _ => self.publication(raw, self.writer(session, raw[2]), false),
         }
     }
 
     fn step(&mut self, raw: &Raw) -> Result<(), TestCaseError> {
         let command = self.command(raw);
-        let batch = Batch { now_ns: self.now_ns(), entropy: 7, commands: vec![command.clone()] };
+        let batch = Batch {
+            now_ns: self.now_ns(),
+            entropy: 7,
+            commands: vec![command.clone()],
+        };
         let before = self.lab.state.clone();
         let outcome = self.lab.state.apply(&batch).remove(0);
         self.history.push(batch.clone());
@@ -257,7 +382,11 @@ impl Run {
     /// The model counts anew each time.
     fn finish_recounts(&mut self) -> Result<(), TestCaseError> {
         while self.lab.state.is_recounting() {
-            let batch = Batch { now_ns: self.now_ns(), entropy: 7, commands: vec![Command::Recount] };
+            let batch = Batch {
+                now_ns: self.now_ns(),
+                entropy: 7,
+                commands: vec![Command::Recount],
+            };
             prop_assert_eq!(self.lab.state.apply(&batch), [Ok(Reply::Done)]);
             prop_assert_eq!(check(&self.lab.state), Ok(()));
             self.history.push(batch);
@@ -266,20 +395,39 @@ impl Run {
     }
 
     fn reopen(&mut self, ended: SessionId) {
-        let n = self.sessions.iter().position(|session| *session == ended).expect("one of ours");
+        let n = self
+            .sessions
+            .iter()
+            .position(|session| *session == ended)
+            .expect("one of ours");
         self.sessions[n] = self.lab.session(u8::try_from(n).expect("few") + 1);
         self.model.sessions.insert(self.sessions[n].0);
         let command = Command::OpenSession {
             client_id: dfs_common::Uuid([u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
         };
-        self.history.push(Batch { now_ns: self.lab.now_ns, entropy: 0, commands: vec![command] });
+        self.history.push(Batch {
+            now_ns: self.lab.now_ns,
+            entropy: 0,
+            commands: vec![command],
+        });
     }
 
-    fn compare_outcome(&self, outcome: &Outcome, answer: &super::model::Answer) -> Result<(), TestCaseError> {
+    fn compare_outcome(
+        &self,
+        outcome: &Outcome,
+        answer: &super::model::Answer,
+    ) -> Result<(), TestCaseError> {
         match (outcome, answer) {
             (Err(refusal), Err(code)) => prop_assert_eq!(refusal.code, *code, "{}", refusal),
-            (Ok(Reply::Mutated { attr: Some(attr), existed, .. }), Ok((Some(ino), model_existed))) => {
+            (
+                Ok(Reply::Mutated {
+                    attr: Some(attr),
+                    existed,
+                    ..
+                }),
+                Ok((Some(ino), model_existed)),
+            ) => {
                 prop_assert_eq!((attr.ino.0, *existed), (*ino, *model_existed));
             }
             (Ok(_), Ok(_)) => {}
@@ -292,28 +440,52 @@ impl Run {
     fn compare_trees(&self) -> Result<(), TestCaseError> {
         let state = &self.lab.state;
         for session in self.sessions.iter().copied().chain([SessionId(u64::MAX)]) {
-            for ino in self.model.things.keys().copied().filter(|ino| self.model.is_directory(*ino)) {
+            for ino in self
+                .model
+                .things
+                .keys()
+                .copied()
+                .filter(|ino| self.model.is_directory(*ino))
+            {
                 let page = state.readdir(Some(session), InodeId(ino), b"", 100)?;
-                let seen: Vec<_> = page.entries.iter().map(|e| (e.name.clone(), e.attr.ino.0)).collect();
+                let seen: Vec<_> = page
+                    .entries
+                    .iter()
+                    .map(|e| (e.name.clone(), e.attr.ino.0))
+                    .collect();
                 let mut wanted = Vec::new();
                 for name in NAMES.map(str::as_bytes) {
-                    let found = self.model.find(session.0, ino, name).map(|(child, _)| child);
+                    let found = self
+                        .model
+                        .find(session.0, ino, name)
+                        .map(|(child, _)| child);
                     wanted.extend(found.map(|child| (name.to_vec(), child)));
-                    let looked = state.lookup(Some(session), InodeId(ino), name).map(|attr| attr.ino.0);
+                    let looked = state
+                        .lookup(Some(session), InodeId(ino), name)
+                        .map(|attr| attr.ino.0);
                     prop_assert_eq!(looked, found.ok_or(ErrorCode::NotFound));
                 }
                 prop_assert_eq!(seen, wanted, "directory {} of {:?}", ino, session);
             }
         }
         for (ino, thing) in &self.model.things {
-            let session = self.model.hidden.get(ino).map(|session| SessionId(*session));
+            let session = self
+                .model
+                .hidden
+                .get(ino)
+                .map(|session| SessionId(*session));
             let attr = state.getattr(session, InodeId(*ino))?;
             let (kind, size, version) = match thing {
                 Thing::Directory => (FileKind::Directory, 0, None),
                 Thing::File(None) => (FileKind::File, 0, None),
                 Thing::File(Some((id, size, _))) => (FileKind::File, *size, Some(*id)),
             };
-            prop_assert_eq!((attr.kind, attr.size, attr.file_id), (kind, size, version), "inode {}", ino);
+            prop_assert_eq!(
+                (attr.kind, attr.size, attr.file_id),
+                (kind, size, version),
+                "inode {}",
+                ino
+            );
             prop_assert_eq!(attr.nlink, self.model.nlink(*ino), "links of inode {}", ino);
             if let Thing::File(Some((_, _, slots))) = thing {
                 prop_assert_eq!(&self.lab.content(InodeId(*ino)), slots);
@@ -328,42 +500,95 @@ impl Run {
         for n in 1..=6 {
             let real = state.chunk(chunk_id(n));
             let holders = real.map(|chunk| chunk.replicas.iter().map(|node| node.0).collect());
-            prop_assert_eq!(holders.as_ref(), self.model.chunks.get(&n), "holders of chunk {}", n);
+            prop_assert_eq!(
+                holders.as_ref(),
+                self.model.chunks.get(&n),
+                "holders of chunk {}",
+                n
+            );
             prop_assert_eq!(
                 real.map_or(0, |chunk| chunk.refs()),
                 self.model.refs(n) as u64,
                 "references of chunk {}",
                 n
             );
-            let standing = real.map(|chunk| (chunk.is_published(), chunk.is_trash(), chunk.is_garbage()));
-            prop_assert_eq!(standing.unwrap_or_default(), self.model.standing(n), "standing of chunk {}", n);
+            let standing =
+                real.map(|chunk| (chunk.is_published(), chunk.is_trash(), chunk.is_garbage()));
+            prop_assert_eq!(
+                standing.unwrap_or_default(),
+                self.model.standing(n),
+                "standing of chunk {}",
+                n
+            );
             let live = |leaving: bool| {
-                let holders = self.model.chunks.get(&n).into_iter().flatten().map(|node| self.model.nodes[node]);
-                holders.filter(|node| node.is_live() && (leaving || !node.is_leaving())).count()
+                let holders = self
+                    .model
+                    .chunks
+                    .get(&n)
+                    .into_iter()
+                    .flatten()
+                    .map(|node| self.model.nodes[node]);
+                holders
+                    .filter(|node| node.is_live() && (leaving || !node.is_leaving()))
+                    .count()
             };
-            let figures = real.map_or((0, 0), |chunk| (chunk.live() as usize, chunk.counted() as usize));
-            prop_assert_eq!(figures, (live(true), live(false)), "live and counted copies of chunk {}", n);
+            let figures = real.map_or((0, 0), |chunk| {
+                (chunk.live() as usize, chunk.counted() as usize)
+            });
+            prop_assert_eq!(
+                figures,
+                (live(true), live(false)),
+                "live and counted copies of chunk {}",
+                n
+            );
         }
         for (id, node) in &self.model.nodes {
             let real = self.lab.node(*id);
-            prop_assert_eq!((real.health, real.admin), (node.health, node.admin), "node {}", id);
-            prop_assert_eq!(state.rests(NodeId(*id)).chunks, self.model.rests(*id), "chunks that rest on node {}", id);
+            prop_assert_eq!(
+                (real.health, real.admin),
+                (node.health, node.admin),
+                "node {}",
+                id
+            );
+            prop_assert_eq!(
+                state.rests(NodeId(*id)).chunks,
+                self.model.rests(*id),
+                "chunks that rest on node {}",
+                id
+            );
         }
         prop_assert_eq!(state.rebalance().running, self.model.rebalances);
-        let doomed: Vec<_> =
-            (1..=4).flat_map(|node| self.lab.doomed(node).into_iter().map(move |n| (node, n))).collect();
-        prop_assert_eq!(doomed, self.model.doomed.iter().copied().collect::<Vec<_>>());
+        let doomed: Vec<_> = (1..=4)
+            .flat_map(|node| self.lab.doomed(node).into_iter().map(move |n| (node, n)))
+            .collect();
+        prop_assert_eq!(
+            doomed,
+            self.model.doomed.iter().copied().collect::<Vec<_>>()
+        );
         let garbage: Vec<_> = state.garbage().collect();
         prop_assert!(garbage.is_sorted());
-        prop_assert!(garbage.iter().all(|(_, id)| self.model.garbage.contains_key(id)));
+        prop_assert!(
+            garbage
+                .iter()
+                .all(|(_, id)| self.model.garbage.contains_key(id))
+        );
         prop_assert_eq!(garbage.len(), self.model.garbage.len());
         let trash: Vec<_> = state.trash_by_age().collect();
         prop_assert!(trash.is_sorted());
         prop_assert_eq!(trash.len(), self.model.trash.len());
         for (_, id) in trash {
             let (entry, _) = state.trashed(id).expect("indexed");
-            let wanted = self.model.trash.get(&id).map(|entry| (&entry.path[..], entry.reason));
-            prop_assert_eq!(Some((&entry.path[..], entry.reason)), wanted, "trash {}", id);
+            let wanted = self
+                .model
+                .trash
+                .get(&id)
+                .map(|entry| (&entry.path[..], entry.reason));
+            prop_assert_eq!(
+                Some((&entry.path[..], entry.reason)),
+                wanted,
+                "trash {}",
+                id
+            );
         }
         for (id, slots) in self.model.versions() {
             prop_assert_eq!(&self.lab.content_of(*id), slots, "version {}", id);
@@ -374,25 +599,44 @@ impl Run {
 
     /// Every change of a node's state is in the event log exactly once and in order.
     fn compare_events(&self) -> Result<(), TestCaseError> {
-        let changes = self.lab.state.events_after(self.first_event).filter_map(|event| match event.fact {
-            Fact::NodeState { node, from, to, .. } => Some((node.0, from, to)),
-            _ => None,
-        });
+        let changes = self
+            .lab
+            .state
+            .events_after(self.first_event)
+            .filter_map(|event| match event.fact {
+                Fact::NodeState { node, from, to, .. } => Some((node.0, from, to)),
+                _ => None,
+            });
         prop_assert_eq!(&changes.collect::<Vec<_>>(), &self.model.transitions);
         Ok(())
     }
 
     /// Repeating the command has the same outcome and no effect. If it was refused, it had no effect the first time
     /// either.
-    fn check_repetition(&mut self, before: &State, batch: &Batch, outcome: &Outcome) -> Result<(), TestCaseError> {
-        let Command::Mutate { session, op, .. } = &batch.commands[0] else { return Ok(()) };
+    fn check_repetition(
+        &mut self,
+        before: &State,
+        batch: &Batch,
+        outcome: &Outcome,
+    ) -> Result<(), TestCaseError> {
+        let Command::Mutate { session, op, .. } = &batch.commands[0] else {
+            return Ok(());
+        };
         let bytes = bytes_of(&self.lab.state);
         prop_assert_eq!(&self.lab.state.apply(batch)[0], outcome);
-        prop_assert_eq!(bytes_of(&self.lab.state), bytes, "a repetition changed something");
+        prop_assert_eq!(
+            bytes_of(&self.lab.state),
+            bytes,
+            "a repetition changed something"
+        );
         if outcome.is_err() {
             let mut refused = before.clone();
             prop_assert!(refused.run(batch.now_ns, *session, op).is_err());
-            prop_assert_eq!(bytes_of(&refused), bytes_of(before), "a refusal changed something");
+            prop_assert_eq!(
+                bytes_of(&refused),
+                bytes_of(before),
+                "a refusal changed something"
+            );
         }
         Ok(())
     }
@@ -400,7 +644,10 @@ impl Run {
     fn check_generations(&mut self) -> Result<(), TestCaseError> {
         for (ino, inode) in &self.lab.state.inodes {
             let last = self.generations.insert(*ino, inode.generation).unwrap_or(0);
-            prop_assert!(inode.generation >= last, "the generation of inode {ino} fell");
+            prop_assert!(
+                inode.generation >= last,
+                "the generation of inode {ino} fell"
+            );
         }
         Ok(())
     }

@@ -24,8 +24,8 @@ use serde::{
 
 use super::{
     super::{
-        Action, Batch, Command, CommittedChunk, Fact, LEAP_MIN_NS, Op, RULES, RebalanceChange, RepairLimits, Restored,
-        State, decode_whole, event::EVENTS_MAX, snapshot::Record,
+        Action, Batch, Command, CommittedChunk, Fact, LEAP_MIN_NS, Op, RULES, RebalanceChange,
+        RepairLimits, Restored, State, decode_whole, event::EVENTS_MAX, snapshot::Record,
     },
     lab::*,
     nodes::register,
@@ -44,7 +44,15 @@ fn result(state: &mut State, last_ns: &mut i64, batch: &Batch) -> String {
     state.pass_time(*last_ns, batch.now_ns);
     *last_ns = batch.now_ns;
     if batch.commands.is_empty() {
-        state.go_on_from(7, Restored { as_of_ns: 5, done_ns: batch.now_ns, rescued: false }, 1);
+        state.go_on_from(
+            7,
+            Restored {
+                as_of_ns: 5,
+                done_ns: batch.now_ns,
+                rescued: false,
+            },
+            1,
+        );
     }
     let outcomes = state.apply(batch);
     match outcomes.iter().find_map(|outcome| outcome.as_ref().err()) {
@@ -60,8 +68,13 @@ fn batches(text: &str) -> impl Iterator<Item = (&str, Batch)> {
         let digits = rest.rsplit(' ').next().unwrap_or_default();
         let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
-        let batch: Batch = decode_whole(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
-        assert_eq!(postcard::to_allocvec(&batch), Ok(bytes), "{batch:?} is encoded differently\n{HELP}");
+        let batch: Batch =
+            decode_whole(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
+        assert_eq!(
+            postcard::to_allocvec(&batch),
+            Ok(bytes),
+            "{batch:?} is encoded differently\n{HELP}"
+        );
         (expected, batch)
     })
 }
@@ -72,10 +85,17 @@ fn a_recorded_log_with_every_command_comes_to_the_same_states() {
         fs::write(path(), record(&script())).expect("the source can be written");
     }
     let text = fs::read_to_string(path()).expect("it is there");
-    let (mut state, mut last_ns, mut commands, mut records) = (State::default(), 0, Vec::new(), BTreeSet::new());
+    let mut state = State::default();
+    let mut last_ns = 0;
+    let mut commands = Vec::new();
+    let mut records = BTreeSet::new();
     for (number, (expected, batch)) in (1..).zip(batches(&text)) {
         let found = result(&mut state, &mut last_ns, &batch);
-        assert_eq!(found, expected, "line {number} has another result: {:?}\n{HELP}", batch.commands);
+        assert_eq!(
+            found, expected,
+            "line {number} has another result: {:?}\n{HELP}",
+            batch.commands
+        );
         records.extend(kinds(&bytes_of(&state)));
         commands.extend(batch.commands);
     }
@@ -84,12 +104,19 @@ fn a_recorded_log_with_every_command_comes_to_the_same_states() {
 }
 
 fn record(script: &[Batch]) -> String {
-    let (mut state, mut last_ns) = (State::default(), 0);
+    let mut state = State::default();
+    let mut last_ns = 0;
     let mut line = |batch: &Batch| {
         let bytes = postcard::to_allocvec(batch).expect("it can be encoded");
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let what = batch.commands.first().map_or_else(|| "restored".into(), name);
-        format!("{} {what} {digits}\n", result(&mut state, &mut last_ns, batch))
+        let what = batch
+            .commands
+            .first()
+            .map_or_else(|| "restored".into(), name);
+        format!(
+            "{} {what} {digits}\n",
+            result(&mut state, &mut last_ns, batch)
+        )
     };
     script.iter().map(&mut line).collect()
 }
@@ -124,22 +151,36 @@ fn check_complete(commands: &[Command], records: &BTreeSet<u8>) {
             .map(|(_, name)| *name)
             .collect(),
     ];
-    assert_eq!(lacking.concat(), [""; 0], "add them to the end of the script, and run the test with DFS_UPDATE_LOG=1");
+    assert_eq!(
+        lacking.concat(),
+        [""; 0],
+        "add them to the end of the script, and run the test with DFS_UPDATE_LOG=1"
+    );
 }
 
 /// The variants of an enum that `seen` does not have.
-fn lacking<'a, T: Deserialize<'a> + Debug + 'a>(seen: impl Iterator<Item = &'a T>) -> Vec<&'static str> {
+fn lacking<'a, T: Deserialize<'a> + Debug + 'a>(
+    seen: impl Iterator<Item = &'a T>,
+) -> Vec<&'static str> {
     let seen: BTreeSet<String> = seen.map(name).collect();
-    variants::<T>().iter().copied().filter(|variant| !seen.contains(*variant)).collect()
+    variants::<T>()
+        .iter()
+        .copied()
+        .filter(|variant| !seen.contains(*variant))
+        .collect()
 }
 
 fn name(value: &impl Debug) -> String {
-    format!("{value:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+    format!("{value:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+        .collect()
 }
 
 /// The kinds of the records in a snapshot, by their position in [`Record`].
 fn kinds(snapshot: &[u8]) -> BTreeSet<u8> {
-    let (mut kinds, mut rest) = (BTreeSet::new(), &snapshot[4..]);
+    let mut kinds = BTreeSet::new();
+    let mut rest = &snapshot[4..];
     while let Some((length, record)) = rest.split_first_chunk() {
         kinds.insert(record[0]);
         rest = &record[u32::from_le_bytes(*length) as usize..];
@@ -185,7 +226,9 @@ fn facts() -> Vec<Fact> {
     let fact = |kind: usize| {
         let mut bytes = [1; 256];
         bytes[0] = u8::try_from(kind).expect("few kinds");
-        postcard::take_from_bytes(&bytes).expect("1 is valid everywhere").0
+        postcard::take_from_bytes(&bytes)
+            .expect("1 is valid everywhere")
+            .0
     };
     (0..variants::<Fact>().len()).map(fact).collect()
 }
@@ -194,19 +237,51 @@ fn facts() -> Vec<Fact> {
 fn script() -> Vec<Batch> {
     let mut lab = Lab::new();
     let text = |text: &str| text.as_bytes().to_vec();
-    lab.must(Command::SetTrashRetention { retention_ns: 1 << 40 });
-    let limits = RepairLimits { streams_per_node: 5, streams_total: 6, bytes_per_s: 7 };
+    lab.must(Command::SetTrashRetention {
+        retention_ns: 1 << 40,
+    });
+    let limits = RepairLimits {
+        streams_per_node: 5,
+        streams_total: 6,
+        bytes_per_s: 7,
+    };
     lab.must(Command::SetRepairLimits { limits });
-    let (a, b) = (lab.session(1), lab.session(2));
+    let a = lab.session(1);
+    let b = lab.session(2);
 
     let dir = lab.mkdir(a, ROOT, "dir");
-    lab.ok(a, Op::Symlink { parent: dir, name: text("symlink"), target: text("target"), uid: 3, gid: 4 });
-    let (kind, file_id) = (FileKind::CharDevice, file_id(1 << 32));
-    lab.ok(a, Op::Mknod { parent: dir, name: text("device"), kind, mode: 0o600, uid: 5, gid: 6, rdev: 7, file_id });
+    lab.ok(
+        a,
+        Op::Symlink {
+            parent: dir,
+            name: text("symlink"),
+            target: text("target"),
+            uid: 3,
+            gid: 4,
+        },
+    );
+    let kind = FileKind::CharDevice;
+    let file_id = file_id(1 << 32);
+    lab.ok(
+        a,
+        Op::Mknod {
+            parent: dir,
+            name: text("device"),
+            kind,
+            mode: 0o600,
+            uid: 5,
+            gid: 6,
+            rdev: 7,
+            file_id,
+        },
+    );
     let ino = lab.publish(a, dir, "file", &[1, 2, 1]).ino;
     lab.ok(a, link(ino, ROOT, "link"));
     lab.ok(a, rename((ROOT, "link"), (dir, "renamed")));
-    lab.ok(a, rename_with((dir, "renamed"), (dir, "symlink"), false, true));
+    lab.ok(
+        a,
+        rename_with((dir, "renamed"), (dir, "symlink"), false, true),
+    );
     lab.ok(a, mkdir(ROOT, "empty"));
     lab.code(a, mkdir(ROOT, "empty"));
     lab.ok(a, rmdir(ROOT, "empty"));
@@ -219,14 +294,34 @@ fn script() -> Vec<Batch> {
     };
     lab.ok(a, Op::SetAttr { ino, set });
     for (name, value) in [("user.kept", "value"), ("user.removed", "")] {
-        lab.ok(a, Op::SetXattr { ino, name: text(name), value: text(value), create: true, replace: false });
+        lab.ok(
+            a,
+            Op::SetXattr {
+                ino,
+                name: text(name),
+                value: text(value),
+                create: true,
+                replace: false,
+            },
+        );
     }
-    lab.ok(a, Op::RemoveXattr { ino, name: text("user.removed") });
+    lab.ok(
+        a,
+        Op::RemoveXattr {
+            ino,
+            name: text("user.removed"),
+        },
+    );
 
     let written = lab.open_write(b, ino);
-    lab.ok(b, commit(written, &[stored(3, &[1, 2, 3]), stored(1, &[])], false));
+    lab.ok(
+        b,
+        commit(written, &[stored(3, &[1, 2, 3]), stored(1, &[])], false),
+    );
     let (_, pending) = lab.create(b, dir, "reserved");
-    lab.must(Command::CommitChunks { receipts: vec![receipt(4, &[1, 4], pending)] });
+    lab.must(Command::CommitChunks {
+        receipts: vec![receipt(4, &[1, 4], pending)],
+    });
     lab.ok(b, rename((dir, "reserved"), (ROOT, "reserved")));
     let (_, aborted) = lab.create(a, ROOT, "aborted");
     lab.ok(a, Op::AbortFile { file_id: aborted });
@@ -237,22 +332,48 @@ fn script() -> Vec<Batch> {
     lab.ok(a, unlink(ROOT, "orphan"));
 
     let removed = ["restored", "dropped"].map(|name| {
-        let file = lab.publish(a, ROOT, name, &[6, 7]).file_id.expect("published");
+        let file = lab
+            .publish(a, ROOT, name, &[6, 7])
+            .file_id
+            .expect("published");
         lab.ok(a, unlink(ROOT, name));
         file
     });
-    lab.ok(a, Op::Restore { file_id: removed[0], parent: dir, name: text("restored") });
+    lab.ok(
+        a,
+        Op::Restore {
+            file_id: removed[0],
+            parent: dir,
+            name: text("restored"),
+        },
+    );
     lab.publish(a, ROOT, "last", &[8]);
-    lab.must(Command::DropTrash { file_ids: removed.to_vec() });
+    lab.must(Command::DropTrash {
+        file_ids: removed.to_vec(),
+    });
     lab.release();
 
     let many: Vec<u8> = (20..30).collect();
     lab.publish(a, ROOT, "many", &many);
-    lab.must(Command::ReplicasAdded { replicas: many.iter().map(|n| (chunk_id(*n), NodeId(4))).collect() });
-    lab.must(Command::ReplicasLost { node: NodeId(1), chunks: vec![chunk_id(20), chunk_id(21)] });
-    lab.must(Command::DoomUnknown { node: NodeId(2), chunks: vec![(chunk_id(99), left), (chunk_id(98), left)] });
-    lab.must(Command::ConfirmDeleted { node: NodeId(2), chunks: vec![chunk_id(99)] });
-    lab.must(Command::DeregisterNode { node: NodeId(4), incarnation: 4 });
+    lab.must(Command::ReplicasAdded {
+        replicas: many.iter().map(|n| (chunk_id(*n), NodeId(4))).collect(),
+    });
+    lab.must(Command::ReplicasLost {
+        node: NodeId(1),
+        chunks: vec![chunk_id(20), chunk_id(21)],
+    });
+    lab.must(Command::DoomUnknown {
+        node: NodeId(2),
+        chunks: vec![(chunk_id(99), left), (chunk_id(98), left)],
+    });
+    lab.must(Command::ConfirmDeleted {
+        node: NodeId(2),
+        chunks: vec![chunk_id(99)],
+    });
+    lab.must(Command::DeregisterNode {
+        node: NodeId(4),
+        incarnation: 4,
+    });
     lab.set_health(4, Health::Dead);
     lab.must(Command::Recount);
     lab.must(lab.register(4));
@@ -262,52 +383,102 @@ fn script() -> Vec<Batch> {
     lab.administer(3, Action::Drain).expect("may be drained");
     lab.administer(3, Action::Undrain).expect("is drained");
     let until_ns = lab.now_ns + 1_000_000;
-    lab.administer(3, Action::StartMaintenance { until_ns }).expect("may be maintained");
-    lab.administer(3, Action::EndMaintenance { expired: false }).expect("is maintained");
+    lab.administer(3, Action::StartMaintenance { until_ns })
+        .expect("may be maintained");
+    lab.administer(3, Action::EndMaintenance { expired: false })
+        .expect("is maintained");
     lab.must(lab.register(5));
     lab.administer(5, Action::Drain).expect("may be drained");
     lab.administer(5, Action::FinishDrain).expect("is empty");
-    lab.administer(5, Action::Remove { lose: false }).expect("is empty");
-    lab.must(Command::Rebalance { change: RebalanceChange::Start });
+    lab.administer(5, Action::Remove { lose: false })
+        .expect("is empty");
+    lab.must(Command::Rebalance {
+        change: RebalanceChange::Start,
+    });
     lab.must(Command::RecordEvents { facts: facts() });
-    lab.must(Command::Rebalance { change: RebalanceChange::End { why: "enough".into() } });
+    lab.must(Command::Rebalance {
+        change: RebalanceChange::End {
+            why: "enough".into(),
+        },
+    });
 
     let c = lab.session(3);
     lab.create(c, ROOT, "unfinished");
     lab.must(Command::CloseSession { session: b });
     lab.must(Command::ExpireSessions { sessions: vec![c] });
-    lab.batches.push(Batch { now_ns: lab.now_ns, entropy: 0, commands: Vec::new() });
-    result(&mut lab.state, &mut lab.now_ns, &lab.batches[lab.batches.len() - 1]);
+    lab.batches.push(Batch {
+        now_ns: lab.now_ns,
+        entropy: 0,
+        commands: Vec::new(),
+    });
+    result(
+        &mut lab.state,
+        &mut lab.now_ns,
+        &lab.batches[lab.batches.len() - 1],
+    );
     lab.must(Command::FinishRestore);
-    lab.must(Command::RecordEvents { facts: vec![Fact::RebalanceStarted {}; EVENTS_MAX] });
+    lab.must(Command::RecordEvents {
+        facts: vec![Fact::RebalanceStarted {}; EVENTS_MAX],
+    });
     lab.must(Command::NoteBackup);
     lab.must(Command::SetRules { rules: 2 });
 
     let d = lab.session(4);
     let (_, large) = lab.create(d, ROOT, "large");
     for last in [30, 31] {
-        let hole = CommittedChunk { length: 0, slots: 300, ..stored(0, &[]) };
-        let (size, chunks) = (301 * u64::from(SLOT), vec![hole, stored(last, &[1, 2])]);
-        lab.ok(d, Op::CommitFile { file_id: large, size, chunks, set: SetAttr::default(), done: false });
+        let hole = CommittedChunk {
+            length: 0,
+            slots: 300,
+            ..stored(0, &[])
+        };
+        let size = 301 * u64::from(SLOT);
+        let chunks = vec![hole, stored(last, &[1, 2])];
+        lab.ok(
+            d,
+            Op::CommitFile {
+                file_id: large,
+                size,
+                chunks,
+                set: SetAttr::default(),
+                done: false,
+            },
+        );
     }
-    let base = lab.look(d, ROOT, "large").ok().and_then(|attr| attr.file_id).expect("published");
-    lab.ok(d, commit_changes(large, base, 302, &[(0, stored(32, &[1, 2]))]));
+    let base = lab
+        .look(d, ROOT, "large")
+        .ok()
+        .and_then(|attr| attr.file_id)
+        .expect("published");
+    lab.ok(
+        d,
+        commit_changes(large, base, 302, &[(0, stored(32, &[1, 2]))]),
+    );
 
-    lab.apply(register(9, "storage-3", "new:4000")).expect_err("the name is taken");
+    lab.apply(register(9, "storage-3", "new:4000"))
+        .expect_err("the name is taken");
     lab.set_health(3, Health::Suspect);
-    lab.apply(register(9, "storage-3", "new:4000")).expect_err("its owner may return");
+    lab.apply(register(9, "storage-3", "new:4000"))
+        .expect_err("its owner may return");
     lab.must(register(9, "storage-3", "host-3:4000"));
     while lab.state.is_recounting() {
         lab.must(Command::Recount);
     }
-    let refusal = lab.administer(3, Action::Remove { lose: false }).expect_err("its chunks are not copied yet");
-    assert!(refusal.message.contains("still lack elsewhere"), "{refusal}");
+    let refusal = lab
+        .administer(3, Action::Remove { lose: false })
+        .expect_err("its chunks are not copied yet");
+    assert!(
+        refusal.message.contains("still lack elsewhere"),
+        "{refusal}"
+    );
 
     lab.ok(d, unlink(ROOT, "large"));
     lab.now_ns += 2 * LEAP_MIN_NS;
     lab.must(Command::Recount);
     for (replication, write_quorum) in [(2, 1), (3, 2)] {
-        lab.must(Command::SetReplication { replication, write_quorum });
+        lab.must(Command::SetReplication {
+            replication,
+            write_quorum,
+        });
         while lab.state.is_recounting() {
             lab.must(Command::Recount);
         }

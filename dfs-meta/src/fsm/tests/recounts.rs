@@ -20,7 +20,9 @@ pub(super) fn filled() -> Lab {
 
 /// Number of commands until everything is recounted.
 pub(super) fn finish(lab: &mut Lab) -> usize {
-    (0..).find(|_| !lab.state.is_recounting() || lab.apply(Command::Recount).is_err()).expect("it ends")
+    (0..)
+        .find(|_| !lab.state.is_recounting() || lab.apply(Command::Recount).is_err())
+        .expect("it ends")
 }
 
 #[test]
@@ -34,7 +36,11 @@ fn one_command_recounts_only_some_copies() {
     }
     assert_eq!(seen, [4, 8, 10]);
     lab.must(Command::Recount);
-    assert_eq!(lab.state.counters().under_replicated, 10, "nothing is left to recount");
+    assert_eq!(
+        lab.state.counters().under_replicated,
+        10,
+        "nothing is left to recount"
+    );
 }
 
 #[test]
@@ -42,15 +48,29 @@ fn a_node_that_returns_early_is_recounted_only_where_it_was_lost() {
     let mut lab = filled();
     lab.set_health(2, Health::Dead);
     lab.set_health(2, Health::Alive);
-    assert_eq!((lab.state.counters().full, lab.state.is_recounting()), (10, false));
+    assert_eq!(
+        (lab.state.counters().full, lab.state.is_recounting()),
+        (10, false)
+    );
     lab.set_health(2, Health::Dead);
     lab.must(Command::Recount);
     lab.must(lab.register(2));
     lab.administer(2, Action::Drain).expect("may be drained");
     assert!(lab.state.is_recounting());
-    assert_eq!(lab.administer(2, Action::FinishDrain).expect_err("not counted").code, ErrorCode::Stale);
+    assert_eq!(
+        lab.administer(2, Action::FinishDrain)
+            .expect_err("not counted")
+            .code,
+        ErrorCode::Stale
+    );
     finish(&mut lab);
-    assert_eq!((lab.state.counters().moving, lab.state.rests(NodeId(2)).chunks), (10, 10));
+    assert_eq!(
+        (
+            lab.state.counters().moving,
+            lab.state.rests(NodeId(2)).chunks
+        ),
+        (10, 10)
+    );
 }
 
 #[test]
@@ -61,8 +81,19 @@ fn the_event_of_a_death_tells_all_losses_at_once() {
     for (node, wanted) in [(2, (10, 0)), (3, (0, 10))] {
         lab.set_health(node, Health::Dead);
         assert!(lab.state.is_recounting());
-        let told = lab.state.events_after(0).last().map(|event| event.fact.clone());
-        let Some(Fact::NodeState { endangered, missing, .. }) = told else { panic!("{told:?}") };
+        let told = lab
+            .state
+            .events_after(0)
+            .last()
+            .map(|event| event.fact.clone());
+        let Some(Fact::NodeState {
+            endangered,
+            missing,
+            ..
+        }) = told
+        else {
+            panic!("{told:?}")
+        };
         assert_eq!((endangered, missing), wanted);
         finish(&mut lab);
         let figures = lab.state.counters();
@@ -73,15 +104,43 @@ fn the_event_of_a_death_tells_all_losses_at_once() {
 #[test]
 fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
     let mut lab = filled();
-    let last = |lab: &Lab| lab.state.events_after(0).last().map(|event| event.fact.clone()).expect("told");
+    let last = |lab: &Lab| {
+        lab.state
+            .events_after(0)
+            .last()
+            .map(|event| event.fact.clone())
+            .expect("told")
+    };
     (1..=3).for_each(|node| lab.set_health(node, Health::Dead));
     finish(&mut lab);
-    assert_eq!(last(&lab), Fact::CopiesCounted { endangered: 0, missing: 10 });
+    assert_eq!(
+        last(&lab),
+        Fact::CopiesCounted {
+            endangered: 0,
+            missing: 10
+        }
+    );
     lab.set_health(1, Health::Alive);
     let told = last(&lab);
-    assert!(matches!(told, Fact::NodeState { endangered: 0, missing: 0, .. }), "not known yet: {told:?}");
+    assert!(
+        matches!(
+            told,
+            Fact::NodeState {
+                endangered: 0,
+                missing: 0,
+                ..
+            }
+        ),
+        "not known yet: {told:?}"
+    );
     finish(&mut lab);
-    assert_eq!(last(&lab), Fact::CopiesCounted { endangered: 10, missing: 0 });
+    assert_eq!(
+        last(&lab),
+        Fact::CopiesCounted {
+            endangered: 10,
+            missing: 0
+        }
+    );
 }
 
 #[test]
@@ -93,13 +152,20 @@ fn a_removed_node_is_forgotten_little_by_little() {
     lab.release();
     lab.set_health(1, Health::Dead);
     let remove = Action::Remove { lose: true };
-    assert_eq!(lab.administer(1, remove).expect_err("not counted yet").code, ErrorCode::Overloaded);
+    assert_eq!(
+        lab.administer(1, remove).expect_err("not counted yet").code,
+        ErrorCode::Overloaded
+    );
     finish(&mut lab);
     lab.administer(1, remove).expect("two others live");
     assert_eq!(lab.node(1).chunk_count, 6);
     assert_eq!(finish(&mut lab), 3, "ten copies, and three to be deleted");
     assert_eq!((lab.node(1).chunk_count, lab.doomed(1)), (0, vec![]));
-    assert!(CHUNKS.iter().all(|n| lab.state.chunk(chunk_id(*n)).is_some_and(|chunk| chunk.replicas.len() == 2)));
+    assert!(CHUNKS.iter().all(|n| {
+        lab.state
+            .chunk(chunk_id(*n))
+            .is_some_and(|chunk| chunk.replicas.len() == 2)
+    }));
 }
 
 proptest! {
@@ -108,7 +174,8 @@ proptest! {
     fn changes_may_interrupt_each_other(steps in proptest::collection::vec((0..13u8, 1..4u32, 0..10usize), 1..60)) {
         let mut lab = filled();
         for (what, node, chunk) in steps {
-            let (id, chunk) = (NodeId(node), chunk_id(CHUNKS[chunk]));
+            let id = NodeId(node);
+let chunk = chunk_id(CHUNKS[chunk]);
             let health = lab.node(node).health;
             let set = |health, from| Command::SetNodeHealth { node: id, health, from };
             // Some of these are refused.

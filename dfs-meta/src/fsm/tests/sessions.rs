@@ -8,7 +8,12 @@ use super::{
 };
 
 fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
-    Command::Mutate { session, seq, acked, op: mkdir(ROOT, name) }
+    Command::Mutate {
+        session,
+        seq,
+        acked,
+        op: mkdir(ROOT, name),
+    }
 }
 
 #[test]
@@ -30,7 +35,11 @@ fn an_acknowledged_number_is_stale() {
     let s = lab.session(1);
     lab.must(mutate(s, 1, 0, "a"));
     lab.must(mutate(s, 2, 1, "b"));
-    let code = |lab: &mut Lab, seq, acked| lab.apply(mutate(s, seq, acked, "x")).expect_err("refused").code;
+    let code = |lab: &mut Lab, seq, acked| {
+        lab.apply(mutate(s, seq, acked, "x"))
+            .expect_err("refused")
+            .code
+    };
     assert_eq!(code(&mut lab, 1, 0), ErrorCode::Stale);
     assert_eq!(code(&mut lab, 3, 3), ErrorCode::InvalidArgument);
     assert_eq!(code(&mut lab, 0, 0), ErrorCode::InvalidArgument);
@@ -49,7 +58,10 @@ fn kept_outcomes_are_bounded_and_a_refusal_for_that_can_be_retried() {
     };
     let max = OUTCOMES_MAX as u64;
     assert_eq!(lab.state.apply(&batch(1, max)).len(), OUTCOMES_MAX);
-    let code = lab.apply(mutate(s, max + 1, 0, "b")).expect_err("full").code;
+    let code = lab
+        .apply(mutate(s, max + 1, 0, "b"))
+        .expect_err("full")
+        .code;
     assert_eq!(code, ErrorCode::Overloaded);
     lab.must(mutate(s, max + 1, 1, "b"));
 }
@@ -62,19 +74,32 @@ fn one_client_has_one_session_until_it_ends() {
     assert_ne!(lab.session(2), s);
     lab.must(Command::CloseSession { session: s });
     lab.must(Command::CloseSession { session: s });
-    assert_eq!(lab.apply(mutate(s, 1, 0, "a")).expect_err("ended").code, ErrorCode::SessionExpired);
+    assert_eq!(
+        lab.apply(mutate(s, 1, 0, "a")).expect_err("ended").code,
+        ErrorCode::SessionExpired
+    );
     let again = lab.session(1);
     assert_ne!(again, s);
     let description = "é".repeat(2000);
-    lab.must(Command::OpenSession { client_id: Uuid([7; 16]), description });
-    assert!(lab.state.sessions().all(|session| session.description.len() <= 1024));
+    lab.must(Command::OpenSession {
+        client_id: Uuid([7; 16]),
+        description,
+    });
+    assert!(
+        lab.state
+            .sessions()
+            .all(|session| session.description.len() <= 1024)
+    );
 }
 
 #[test]
 fn a_cluster_is_named_once() {
     let mut lab = Lab::new();
     let cluster_id = lab.state.cluster_id().expect("named");
-    let other = Command::InitCluster { cluster_id: dfs_common::ClusterId([8; 16]), settings: Default::default() };
+    let other = Command::InitCluster {
+        cluster_id: dfs_common::ClusterId([8; 16]),
+        settings: Default::default(),
+    };
     assert_eq!(lab.must(other), Reply::Cluster { cluster_id });
     assert_eq!(lab.state.settings().chunk_size, SLOT);
 }

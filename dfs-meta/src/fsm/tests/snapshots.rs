@@ -14,7 +14,8 @@ const PAGE: usize = 2;
 fn rich() -> Lab {
     let mut lab = Lab::new();
     lab.state.page_slots = PAGE;
-    let (a, b) = (lab.session(1), lab.session(2));
+    let a = lab.session(1);
+    let b = lab.session(2);
     let d = lab.mkdir(a, ROOT, "d");
     let file = lab.publish(a, d, "f", &[1, 2, 1]).ino;
     lab.publish(a, ROOT, "gone", &[3]);
@@ -27,7 +28,9 @@ fn rich() -> Lab {
     lab.publish(b, ROOT, "replaced", &[]);
     lab.create(b, ROOT, "new");
     lab.ok(b, rename((ROOT, "new"), (ROOT, "replaced")));
-    lab.must(Command::CommitChunks { receipts: vec![receipt(6, &[1, 4], pending)] });
+    lab.must(Command::CommitChunks {
+        receipts: vec![receipt(6, &[1, 4], pending)],
+    });
     lab.ok(
         a,
         super::super::Op::SetXattr {
@@ -42,7 +45,14 @@ fn rich() -> Lab {
     let paged = lab.publish(a, ROOT, "paged", &[11, 12, 13, 14, 15]).ino;
     let id = lab.open_write(a, paged);
     for changed in [16, 17] {
-        lab.ok(a, commit(id, &[11, 12, changed, 14, 15].map(|n| stored(n, &[1, 2])), false));
+        lab.ok(
+            a,
+            commit(
+                id,
+                &[11, 12, changed, 14, 15].map(|n| stored(n, &[1, 2])),
+                false,
+            ),
+        );
     }
     lab
 }
@@ -60,8 +70,12 @@ fn a_restored_state_is_the_same_and_goes_on_the_same() {
         now_ns: 1 << 40,
         entropy: 0,
         commands: vec![
-            Command::ExpireSessions { sessions: lab.state.sessions().map(|session| session.id).collect() },
-            Command::ReleaseVersions { file_ids: lab.state.garbage().map(|(_, id)| id).collect() },
+            Command::ExpireSessions {
+                sessions: lab.state.sessions().map(|session| session.id).collect(),
+            },
+            Command::ReleaseVersions {
+                file_ids: lab.state.garbage().map(|(_, id)| id).collect(),
+            },
         ],
     };
     assert_eq!(restored.apply(&batch), lab.state.apply(&batch));
@@ -82,9 +96,16 @@ fn bytes_behind_a_snapshot_are_left_alone() {
 fn a_torn_snapshot_is_refused() {
     let bytes = bytes_of(&rich().state);
     for end in 0..bytes.len() {
-        assert!(read(&bytes[..end], PAGE).is_err(), "{end} of {}", bytes.len());
+        assert!(
+            read(&bytes[..end], PAGE).is_err(),
+            "{end} of {}",
+            bytes.len()
+        );
     }
-    assert!(matches!(State::read_snapshot(&mut &[9, 0, 0, 0][..]), Err(SnapshotError::Format { found: 9 })));
+    assert!(matches!(
+        State::read_snapshot(&mut &[9, 0, 0, 0][..]),
+        Err(SnapshotError::Format { found: 9 })
+    ));
 }
 
 #[test]
@@ -93,7 +114,10 @@ fn a_record_with_more_than_is_known_is_refused() {
     let header = u32::from_le_bytes(bytes[4..8].try_into().expect("four"));
     bytes[4..8].copy_from_slice(&(header + 1).to_le_bytes());
     bytes.insert(8 + header as usize, 0);
-    assert!(matches!(State::read_snapshot(&mut &bytes[..]), Err(SnapshotError::Malformed { index: 0, .. })));
+    assert!(matches!(
+        State::read_snapshot(&mut &bytes[..]),
+        Err(SnapshotError::Malformed { index: 0, .. })
+    ));
 }
 
 #[test]
@@ -101,7 +125,10 @@ fn the_rules_only_rise_and_are_in_snapshots_unless_they_are_the_first() {
     let mut lab = rich();
     let first = bytes_of(&lab.state);
     lab.must(Command::SetRules { rules: 1 });
-    assert!(bytes_of(&lab.state) == first, "nothing is written that an older program does not know");
+    assert!(
+        bytes_of(&lab.state) == first,
+        "nothing is written that an older program does not know"
+    );
     for rules in [RULES, 1, RULES] {
         lab.must(Command::SetRules { rules });
         assert_eq!(lab.state.rules(), RULES);
@@ -111,7 +138,10 @@ fn the_rules_only_rise_and_are_in_snapshots_unless_they_are_the_first() {
     assert_eq!(read(&first, PAGE).expect("of rules 1").rules(), 1);
     lab.must(Command::SetRules { rules: RULES + 1 });
     let unknown = read(&bytes_of(&lab.state), PAGE).expect_err("another program wrote it");
-    assert!(matches!(unknown, SnapshotError::Rules { found } if found == RULES + 1), "{unknown}");
+    assert!(
+        matches!(unknown, SnapshotError::Rules { found } if found == RULES + 1),
+        "{unknown}"
+    );
 }
 
 #[test]

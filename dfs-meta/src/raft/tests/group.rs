@@ -9,7 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     fsm::{self, Command, Reply},
-    raft::{DataDirError, Handle, LOG_BYTES_MAX, Member, Node, Settings, StartError, StoreError, core::Phase},
+    raft::{
+        DataDirError, Handle, LOG_BYTES_MAX, Member, Node, Settings, StartError, StoreError,
+        core::Phase,
+    },
 };
 
 /// Nothing in these tests takes this long.
@@ -46,18 +49,35 @@ impl Group {
         Self::start_limited(count, snapshot_threshold, LOG_BYTES_MAX).await
     }
 
-    pub(super) async fn start_limited(count: u64, snapshot_threshold: u64, log_bytes_max: u64) -> Self {
+    pub(super) async fn start_limited(
+        count: u64,
+        snapshot_threshold: u64,
+        log_bytes_max: u64,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut listeners = Vec::new();
         let mut peers = Vec::new();
         for id in 1..=count {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            peers.push(Member { raft_id: id, name: format!("meta-{id}"), address });
+            peers.push(Member {
+                raft_id: id,
+                name: format!("meta-{id}"),
+                address,
+            });
             listeners.push(listener);
         }
-        let (rules, election_max) = (vec![1; peers.len()], vec![Duration::from_millis(800); peers.len()]);
-        let mut group = Self { dir, peers, snapshot_threshold, log_bytes_max, rules, election_max, nodes: Vec::new() };
+        let rules = vec![1; peers.len()];
+        let election_max = vec![Duration::from_millis(800); peers.len()];
+        let mut group = Self {
+            dir,
+            peers,
+            snapshot_threshold,
+            log_bytes_max,
+            rules,
+            election_max,
+            nodes: Vec::new(),
+        };
         for (at, listener) in listeners.into_iter().enumerate() {
             let running = run(group.settings(at), listener).await;
             group.nodes.push(Some(running));
@@ -100,7 +120,10 @@ impl Group {
     pub(super) async fn deafen(&mut self, at: usize) {
         let running = self.nodes[at].as_mut().expect("runs");
         running.cancel.cancel();
-        timeout(LIMIT, &mut running.serving).await.expect("connections end").unwrap();
+        timeout(LIMIT, &mut running.serving)
+            .await
+            .expect("connections end")
+            .unwrap();
     }
 
     /// Opens the listener of a node again.
@@ -118,7 +141,10 @@ impl Group {
     /// Replaces the machine of a stopped node by one with the same name, but without its data. Returns the settings for
     /// the old data.
     pub(super) async fn replace_machine(&mut self, at: usize) -> Settings {
-        let kept = Settings { data_dir: self.path(at).with_extension("kept"), ..self.settings(at) };
+        let kept = Settings {
+            data_dir: self.path(at).with_extension("kept"),
+            ..self.settings(at)
+        };
         std::fs::rename(self.path(at), &kept.data_dir).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.peers[at].address = listener.local_addr().unwrap().to_string();
@@ -148,13 +174,19 @@ impl Group {
                 at
             }))
         });
-        timeout(LIMIT, futures::future::select_all(waits)).await.expect("no leader").0
+        timeout(LIMIT, futures::future::select_all(waits))
+            .await
+            .expect("no leader")
+            .0
     }
 
     /// Waits until the node at `at` is a member that has caught up.
     pub(super) async fn joined(&self, at: usize) {
         let mut phase = self.handle(at).core.phase.subscribe();
-        timeout(LIMIT, phase.wait_for(|phase| *phase == Phase::Member)).await.expect("does not join").unwrap();
+        timeout(LIMIT, phase.wait_for(|phase| *phase == Phase::Member))
+            .await
+            .expect("does not join")
+            .unwrap();
     }
 
     /// Waits until the node at `at` has applied `index`.
@@ -167,7 +199,10 @@ impl Group {
             handle.core.raft.get().unwrap().clone()
         });
         let raft = raft.await.expect("starts");
-        raft.wait(Some(LIMIT)).applied_index_at_least(Some(index), "test").await.unwrap();
+        raft.wait(Some(LIMIT))
+            .applied_index_at_least(Some(index), "test")
+            .await
+            .unwrap();
     }
 
     /// Finds the leader and opens a session, as a client would.
@@ -199,7 +234,10 @@ impl Running {
 
     pub(super) async fn stop(self) {
         self.cancel.cancel();
-        timeout(LIMIT, self.serving).await.expect("connections end").unwrap();
+        timeout(LIMIT, self.serving)
+            .await
+            .expect("connections end")
+            .unwrap();
         self.node.stop().await;
     }
 }
@@ -210,7 +248,10 @@ pub(super) async fn start(settings: Settings) -> Result<Node, StartError> {
         loop {
             match Node::start(settings.clone()).await {
                 // Calls of the stopped node may not have ended yet. In a separate process, they would be gone.
-                Err(StartError::DataDir(DataDirError::Locked { .. }) | StartError::Store(StoreError::Open { .. })) => {
+                Err(
+                    StartError::DataDir(DataDirError::Locked { .. })
+                    | StartError::Store(StoreError::Open { .. }),
+                ) => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 started => break started,
@@ -221,7 +262,12 @@ pub(super) async fn start(settings: Settings) -> Result<Node, StartError> {
 }
 
 pub(super) async fn run(settings: Settings, listener: TcpListener) -> Running {
-    serve(start(settings).await.unwrap_or_else(|error| panic!("{error}")), listener)
+    serve(
+        start(settings)
+            .await
+            .unwrap_or_else(|error| panic!("{error}")),
+        listener,
+    )
 }
 
 fn serve(node: Node, listener: TcpListener) -> Running {
@@ -230,9 +276,17 @@ fn serve(node: Node, listener: TcpListener) -> Running {
     let stop = cancel.clone().cancelled_owned();
     let serving = tokio::spawn(async move {
         // Connections would outlive a server that is merely dropped.
-        router.serve_with_incoming_shutdown(transport::incoming(listener), stop).await.unwrap();
+        router
+            .serve_with_incoming_shutdown(transport::incoming(listener), stop)
+            .await
+            .unwrap();
     });
-    Running { handle: node.handle(), node, cancel, serving }
+    Running {
+        handle: node.handle(),
+        node,
+        cancel,
+        serving,
+    }
 }
 
 /// Starts a node whose address was in use before.
@@ -254,8 +308,17 @@ async fn listen_again(address: &str) -> TcpListener {
 }
 
 /// Opens one session.
-pub(super) async fn open_session(handle: &Handle, client_id: Uuid, description: &str) -> Result<SessionId, RpcError> {
-    let outcome = handle.propose(Command::OpenSession { client_id, description: description.into() }).await?;
+pub(super) async fn open_session(
+    handle: &Handle,
+    client_id: Uuid,
+    description: &str,
+) -> Result<SessionId, RpcError> {
+    let outcome = handle
+        .propose(Command::OpenSession {
+            client_id,
+            description: description.into(),
+        })
+        .await?;
     match outcome {
         Ok(Reply::Session { session, .. }) => Ok(session),
         other => Err(RpcError::new(ErrorCode::Internal, format!("{other:?}"))),

@@ -27,7 +27,13 @@ pub(super) async fn lead(group: &Group, at: usize) {
                 break;
             }
             // A node that was just started does not vote yet.
-            drop(handover::hand_over(&group.handle(leader).core, Some(group.settings(at).me.raft_id)).await);
+            drop(
+                handover::hand_over(
+                    &group.handle(leader).core,
+                    Some(group.settings(at).me.raft_id),
+                )
+                .await,
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -58,7 +64,11 @@ async fn rules_are_raised_when_all_members_know_them_and_then_older_programs_sta
     let core = group.handle(0).core.clone();
     assert_eq!(raise(&core).await, Ok(1), "one member has the old release");
     group.stop(2).await;
-    assert_eq!(raise(&core).await, Ok(1), "it may come back with any release");
+    assert_eq!(
+        raise(&core).await,
+        Ok(1),
+        "it may come back with any release"
+    );
     drop(core);
     group.rules[2] = RULES;
     group.restart(2).await;
@@ -73,15 +83,23 @@ async fn rules_are_raised_when_all_members_know_them_and_then_older_programs_sta
 
     // The old release again, with the data and without.
     lead(&group, 0).await;
-    let old = Settings { rules: 1, ..group.settings(1) };
-    let text = "by rules 2, this dfs-meta knows rules up to 1. Nothing was changed: install the release";
+    let old = Settings {
+        rules: 1,
+        ..group.settings(1)
+    };
+    let text =
+        "by rules 2, this dfs-meta knows rules up to 1. Nothing was changed: install the release";
     group.stop(1).await;
     let why = refusal(old.clone()).await;
     assert!(why.contains(text), "{why}");
     group.restart(1).await;
     let applied = group.handle(group.leader().await).status().applied_index;
     group.applied(1, applied).await;
-    assert!(group.handle(1).peek(|state| state.rules() == RULES && state.session(session).is_some()));
+    assert!(
+        group
+            .handle(1)
+            .peek(|state| state.rules() == RULES && state.session(session).is_some())
+    );
     group.stop(1).await;
     fs::remove_dir_all(group.path(1)).expect("it was there");
     let why = refusal(old).await;
@@ -90,15 +108,31 @@ async fn rules_are_raised_when_all_members_know_them_and_then_older_programs_sta
     // A new member with the old release.
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let me = Member { raft_id: 9, name: "meta-9".into(), address };
+    let me = Member {
+        raft_id: 9,
+        name: "meta-9".into(),
+        address,
+    };
     let join = vec![group.settings(0).me.address];
     let data_dir = group.path(0).with_extension("new");
-    let new = run(Settings { me: me.clone(), join, data_dir, rules: 1, ..group.settings(0) }, listener).await;
+    let new = run(
+        Settings {
+            me: me.clone(),
+            join,
+            data_dir,
+            rules: 1,
+            ..group.settings(0)
+        },
+        listener,
+    )
+    .await;
     let (steps, _) = tokio::sync::mpsc::channel(1);
     let refused = timeout(LIMIT, async {
         loop {
             let leader = group.leader().await;
-            let error = members::add(&group.handle(leader).core, me.clone(), None, &steps).await.expect_err("refused");
+            let error = members::add(&group.handle(leader).core, me.clone(), None, &steps)
+                .await
+                .expect_err("refused");
             // One of three is stopped, so a slow answer of another one is enough for a passing refusal.
             if !error.code.is_retryable() {
                 return (leader, error);
@@ -107,7 +141,11 @@ async fn rules_are_raised_when_all_members_know_them_and_then_older_programs_sta
         }
     });
     let (leader, error) = refused.await.expect("answers");
-    assert!(error.code == ErrorCode::Incompatible && error.message.contains("meta-9 knows rules up to 1"), "{error}");
+    assert!(
+        error.code == ErrorCode::Incompatible
+            && error.message.contains("meta-9 knows rules up to 1"),
+        "{error}"
+    );
     assert_eq!(group.handle(leader).peek(State::rules), RULES);
     new.stop().await;
     group.end().await;

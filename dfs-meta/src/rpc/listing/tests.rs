@@ -17,16 +17,43 @@ struct Tree {
 impl Tree {
     fn new() -> Self {
         let mut state = State::default();
-        let open = Command::OpenSession { client_id: Uuid([1; 16]), description: String::new() };
-        let outcome = state.apply(&Batch { now_ns: 1, entropy: 0, commands: vec![open] }).remove(0);
-        let Ok(Reply::Session { session }) = outcome else { panic!("{outcome:?}") };
-        Self { state, session, seq: 0 }
+        let open = Command::OpenSession {
+            client_id: Uuid([1; 16]),
+            description: String::new(),
+        };
+        let outcome = state
+            .apply(&Batch {
+                now_ns: 1,
+                entropy: 0,
+                commands: vec![open],
+            })
+            .remove(0);
+        let Ok(Reply::Session { session }) = outcome else {
+            panic!("{outcome:?}")
+        };
+        Self {
+            state,
+            session,
+            seq: 0,
+        }
     }
 
     fn run(&mut self, op: Op) -> Option<InodeId> {
         self.seq += 1;
-        let command = Command::Mutate { session: self.session, seq: self.seq, acked: self.seq - 1, op };
-        let outcome = self.state.apply(&Batch { now_ns: 1, entropy: 0, commands: vec![command] }).remove(0);
+        let command = Command::Mutate {
+            session: self.session,
+            seq: self.seq,
+            acked: self.seq - 1,
+            op,
+        };
+        let outcome = self
+            .state
+            .apply(&Batch {
+                now_ns: 1,
+                entropy: 0,
+                commands: vec![command],
+            })
+            .remove(0);
         match outcome {
             Ok(Reply::Mutated { attr, .. }) => attr.map(|attr| attr.ino),
             _ => None,
@@ -43,14 +70,31 @@ impl Tree {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
                 Err(_) => {
-                    let op = Op::Mkdir { parent, name: part.to_vec(), mode: 0o755, uid: 0, gid: 0 };
+                    let op = Op::Mkdir {
+                        parent,
+                        name: part.to_vec(),
+                        mode: 0o755,
+                        uid: 0,
+                        gid: 0,
+                    };
                     self.run(op).expect("the name is free")
                 }
             };
         }
         let file_id = FileId([1; 16]);
-        let (kind, name) = (FileKind::Fifo, name.to_vec());
-        self.run(Op::Mknod { parent, name, kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, file_id }).is_some()
+        let kind = FileKind::Fifo;
+        let name = name.to_vec();
+        self.run(Op::Mknod {
+            parent,
+            name,
+            kind,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            file_id,
+        })
+        .is_some()
     }
 }
 
@@ -70,12 +114,16 @@ fn all(state: &State, prefix: &[u8], limit: usize, budget: usize) -> Vec<Vec<u8>
 }
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
-    proptest::collection::vec(prop_oneof![Just(b'a'), Just(b'b'), Just(b'!'), Just(b'.'), Just(b'0')], 1..4)
-        .prop_filter("dots are special", |name| name != b"." && name != b"..")
+    proptest::collection::vec(
+        prop_oneof![Just(b'a'), Just(b'b'), Just(b'!'), Just(b'.'), Just(b'0')],
+        1..4,
+    )
+    .prop_filter("dots are special", |name| name != b"." && name != b"..")
 }
 
 fn path() -> impl Strategy<Value = Vec<u8>> {
-    proptest::collection::vec(name(), 1..4).prop_map(|parts| [b"/".as_slice(), &parts.join(&b'/')].concat())
+    proptest::collection::vec(name(), 1..4)
+        .prop_map(|parts| [b"/".as_slice(), &parts.join(&b'/')].concat())
 }
 
 proptest! {
@@ -108,7 +156,13 @@ fn a_directory_of_many_names_takes_several_pages() {
 fn empty_directories_are_walked_within_the_budget() {
     let mut tree = Tree::new();
     for n in 0..500 {
-        let op = Op::Mkdir { parent: InodeId::ROOT, name: format!("{n:03}").into_bytes(), mode: 0, uid: 0, gid: 0 };
+        let op = Op::Mkdir {
+            parent: InodeId::ROOT,
+            name: format!("{n:03}").into_bytes(),
+            mode: 0,
+            uid: 0,
+            gid: 0,
+        };
         tree.run(op).expect("free");
     }
     assert!(tree.file(b"/zzz"));

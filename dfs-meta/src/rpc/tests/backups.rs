@@ -13,12 +13,20 @@ async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
     let cluster = Cluster::start(Settings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
-    let keep = Command::SetTrashRetention { retention_ns: i64::MAX };
-    raft.propose(keep).await.expect("is applied").expect("is set");
+    let keep = Command::SetTrashRetention {
+        retention_ns: i64::MAX,
+    };
+    raft.propose(keep)
+        .await
+        .expect("is applied")
+        .expect("is set");
     let mut client = Client::open(&cluster, 1).await;
     let file = client.create("log").await;
     for n in 1..=2 {
-        client.publish(file, &[ChunkId([n; 32])], &[1, 2], false).await.expect("publishes");
+        client
+            .publish(file, &[ChunkId([n; 32])], &[1, 2], false)
+            .await
+            .expect("publishes");
     }
 
     let bytes = cluster.backup().await;
@@ -27,8 +35,18 @@ async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
     backup::skip_head(&mut source).expect("has a head");
     let saved = State::read_snapshot(&mut source).expect("has a state");
 
-    client.publish(file, &[ChunkId([3; 32])], &[1, 2], false).await.expect("publishes");
-    let version = saved.lookup(None, InodeId::ROOT, b"log").expect("is in the backup").file_id.expect("has content");
-    assert!(raft.peek(|state| state.trashed(version).is_some()), "its chunks are deleted");
+    client
+        .publish(file, &[ChunkId([3; 32])], &[1, 2], false)
+        .await
+        .expect("publishes");
+    let version = saved
+        .lookup(None, InodeId::ROOT, b"log")
+        .expect("is in the backup")
+        .file_id
+        .expect("has content");
+    assert!(
+        raft.peek(|state| state.trashed(version).is_some()),
+        "its chunks are deleted"
+    );
     cluster.stop().await;
 }

@@ -13,7 +13,8 @@ use dfs_proto::{
     status::RpcError,
     transport,
     v1::{
-        self, admin_service_client::AdminServiceClient, metadata_service_client::MetadataServiceClient, mutate_request,
+        self, admin_service_client::AdminServiceClient,
+        metadata_service_client::MetadataServiceClient, mutate_request,
     },
 };
 use tokio::{net::TcpListener, task::JoinHandle};
@@ -53,7 +54,11 @@ pub(super) fn quick() -> Settings {
 
 /// For tests that wait until silent nodes are dead.
 pub(super) fn impatient() -> Settings {
-    Settings { suspect: Duration::from_millis(700), dead: Duration::from_millis(1500), ..quick() }
+    Settings {
+        suspect: Duration::from_millis(700),
+        dead: Duration::from_millis(1500),
+        ..quick()
+    }
 }
 
 /// A running metadata node.
@@ -77,9 +82,15 @@ impl Cluster {
         let dir = temp.path().to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let me = Member { raft_id: 1, name: "meta-1".into(), address: address.to_string() };
+        let me = Member {
+            raft_id: 1,
+            name: "meta-1".into(),
+            address: address.to_string(),
+        };
         if let Some(backup) = backup {
-            raft::restore(backup, &dir, &me, None).await.expect("is restored");
+            raft::restore(backup, &dir, &me, None)
+                .await
+                .expect("is restored");
         }
         let node = Node::start(raft::Settings {
             me: me.clone(),
@@ -95,7 +106,11 @@ impl Cluster {
             log_bytes_max: raft::LOG_BYTES_MAX,
             rules: 1,
             trash_retention: std::time::Duration::ZERO,
-            cluster: fsm::Settings { chunk_size: CHUNK_SIZE, replication: 3, write_quorum: 2 },
+            cluster: fsm::Settings {
+                chunk_size: CHUNK_SIZE,
+                replication: 3,
+                write_quorum: 2,
+            },
         })
         .await
         .expect("starts");
@@ -105,10 +120,20 @@ impl Cluster {
         let stop = cancel.clone();
         let serve = tokio::spawn(async move {
             let incoming = transport::incoming(listener);
-            router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await.expect("serves");
+            router
+                .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
+                .await
+                .expect("serves");
         });
         let tasks = vec![serve, tokio::spawn(control::run(control, cancel.clone()))];
-        let cluster = Self { node, address, cancel, tasks, dir, _temp: temp };
+        let cluster = Self {
+            node,
+            address,
+            cancel,
+            tasks,
+            dir,
+            _temp: temp,
+        };
         let handle = cluster.node.handle();
         for _ in 0..12_000 {
             if handle.read(|state| state.cluster_id().is_some()).await == Ok(true) {
@@ -134,7 +159,11 @@ impl Cluster {
                 capacity_bytes: 1 << 30,
                 incarnation: 1,
             };
-            self.raft().propose(register).await.expect("is applied").expect("registers");
+            self.raft()
+                .propose(register)
+                .await
+                .expect("is applied")
+                .expect("registers");
         }
     }
 
@@ -152,7 +181,12 @@ impl Cluster {
 
     /// Makes a backup of the metadata.
     pub(super) async fn backup(&self) -> Vec<u8> {
-        let mut parts = self.admin().backup(v1::BackupRequest {}).await.expect("begins").into_inner();
+        let mut parts = self
+            .admin()
+            .backup(v1::BackupRequest {})
+            .await
+            .expect("begins")
+            .into_inner();
         let mut bytes = Vec::new();
         while let Some(part) = parts.message().await.expect("goes on") {
             bytes.extend_from_slice(&part.data);
@@ -162,14 +196,21 @@ impl Cluster {
 
     pub(super) async fn status(&self) -> v1::ClusterStatusResponse {
         let mut admin = AdminServiceClient::new(self.channel());
-        admin.cluster_status(v1::ClusterStatusRequest {}).await.expect("answers").into_inner()
+        admin
+            .cluster_status(v1::ClusterStatusRequest {})
+            .await
+            .expect("answers")
+            .into_inner()
     }
 
     /// Waits until a storage node is in the given state.
     pub(super) async fn until_node(&self, id: u32, state: v1::NodeState) {
         for _ in 0..12_000 {
             let nodes = self.status().await.nodes;
-            if nodes.iter().any(|node| node.node_id == id && node.state == state as i32) {
+            if nodes
+                .iter()
+                .any(|node| node.node_id == id && node.state == state as i32)
+            {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -179,13 +220,20 @@ impl Cluster {
 
     pub(super) async fn meta_status(&self) -> v1::MetaStatusResponse {
         let mut admin = AdminServiceClient::new(self.channel());
-        admin.meta_status(v1::MetaStatusRequest {}).await.expect("answers").into_inner()
+        admin
+            .meta_status(v1::MetaStatusRequest {})
+            .await
+            .expect("answers")
+            .into_inner()
     }
 
     pub(super) async fn stop(self) {
         self.cancel.cancel();
         for task in self.tasks {
-            tokio::time::timeout(Duration::from_secs(5), task).await.expect("ends in time").expect("ends well");
+            tokio::time::timeout(Duration::from_secs(5), task)
+                .await
+                .expect("ends in time")
+                .expect("ends well");
         }
         self.node.stop().await;
         assert!(self.dir.exists());
@@ -217,16 +265,41 @@ impl Client {
             description: format!("test {id}"),
             pins: pins.iter().map(|id| id_bytes(id.as_bytes())).collect(),
         };
-        let session = meta.open_session(request).await.expect("opens").into_inner().session_id;
-        Self { meta, session, seq: 0 }
+        let session = meta
+            .open_session(request)
+            .await
+            .expect("opens")
+            .into_inner()
+            .session_id;
+        Self {
+            meta,
+            session,
+            seq: 0,
+        }
     }
 
-    pub(super) async fn send(&mut self, seq: u64, op: mutate_request::Op) -> Result<v1::MutateResponse, RpcError> {
-        let request = v1::MutateRequest { session_id: self.session, seq, acked: 0, op: Some(op) };
-        self.meta.mutate(request).await.map(Response::into_inner).map_err(RpcError::from)
+    pub(super) async fn send(
+        &mut self,
+        seq: u64,
+        op: mutate_request::Op,
+    ) -> Result<v1::MutateResponse, RpcError> {
+        let request = v1::MutateRequest {
+            session_id: self.session,
+            seq,
+            acked: 0,
+            op: Some(op),
+        };
+        self.meta
+            .mutate(request)
+            .await
+            .map(Response::into_inner)
+            .map_err(RpcError::from)
     }
 
-    pub(super) async fn mutate(&mut self, op: mutate_request::Op) -> Result<v1::MutateResponse, RpcError> {
+    pub(super) async fn mutate(
+        &mut self,
+        op: mutate_request::Op,
+    ) -> Result<v1::MutateResponse, RpcError> {
         self.seq += 1;
         self.send(self.seq, op).await
     }
@@ -238,10 +311,17 @@ impl Client {
 
     /// Publishes a file with one chunk that `replicas` hold.
     pub(super) async fn commit(&mut self, file: FileId, chunk: ChunkId, replicas: &[u32]) {
-        self.try_commit(file, chunk, replicas).await.expect("publishes");
+        self.try_commit(file, chunk, replicas)
+            .await
+            .expect("publishes");
     }
 
-    pub(super) async fn try_commit(&mut self, file: FileId, chunk: ChunkId, replicas: &[u32]) -> Result<(), RpcError> {
+    pub(super) async fn try_commit(
+        &mut self,
+        file: FileId,
+        chunk: ChunkId,
+        replicas: &[u32],
+    ) -> Result<(), RpcError> {
         self.publish(file, &[chunk], replicas, true).await
     }
 
@@ -267,18 +347,36 @@ impl Client {
             set: None,
             done,
         };
-        self.mutate(mutate_request::Op::CommitFile(commit)).await.map(drop)
+        self.mutate(mutate_request::Op::CommitFile(commit))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn lookup(&mut self, name: &str) -> Result<v1::Attr, ErrorCode> {
-        let request =
-            v1::LookupRequest { parent: InodeId::ROOT.0, name: name.to_owned().into(), session_id: self.session };
-        let found = self.meta.lookup(request).await.map_err(|status| RpcError::from(status).code)?;
+        let request = v1::LookupRequest {
+            parent: InodeId::ROOT.0,
+            name: name.to_owned().into(),
+            session_id: self.session,
+        };
+        let found = self
+            .meta
+            .lookup(request)
+            .await
+            .map_err(|status| RpcError::from(status).code)?;
         Ok(found.into_inner().attr.expect("an entry has attributes"))
     }
 
-    pub(super) async fn renew(&mut self, full: bool, pins: &[FileId], unpins: &[FileId]) -> v1::RenewSessionResponse {
-        let ids = |list: &[FileId]| list.iter().map(|id| id_bytes(id.as_bytes())).collect::<Vec<Bytes>>();
+    pub(super) async fn renew(
+        &mut self,
+        full: bool,
+        pins: &[FileId],
+        unpins: &[FileId],
+    ) -> v1::RenewSessionResponse {
+        let ids = |list: &[FileId]| {
+            list.iter()
+                .map(|id| id_bytes(id.as_bytes()))
+                .collect::<Vec<Bytes>>()
+        };
         let request = v1::RenewSessionRequest {
             session_id: self.session,
             full,
@@ -288,12 +386,17 @@ impl Client {
             locks: vec![],
             ..Default::default()
         };
-        self.meta.renew_session(request).await.expect("renews").into_inner()
+        self.meta
+            .renew_session(request)
+            .await
+            .expect("renews")
+            .into_inner()
     }
 }
 
 pub(super) fn create(name: &str) -> mutate_request::Op {
-    let (parent, name) = (InodeId::ROOT.0, name.to_owned().into());
+    let parent = InodeId::ROOT.0;
+    let name = name.to_owned().into();
     mutate_request::Op::Create(v1::Create {
         parent,
         name,
@@ -306,5 +409,8 @@ pub(super) fn create(name: &str) -> mutate_request::Op {
 }
 
 pub(super) fn unlink(name: &str) -> mutate_request::Op {
-    mutate_request::Op::Unlink(v1::Unlink { parent: InodeId::ROOT.0, name: name.to_owned().into() })
+    mutate_request::Op::Unlink(v1::Unlink {
+        parent: InodeId::ROOT.0,
+        name: name.to_owned().into(),
+    })
 }

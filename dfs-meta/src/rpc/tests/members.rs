@@ -40,7 +40,11 @@ impl RaftService for Stuck {
     }
 
     async fn hello(&self, _: Request<HelloRequest>) -> Answer<HelloResponse> {
-        Ok(Response::new(HelloResponse { raft_id: 4, name: "meta-4".into(), ..Default::default() }))
+        Ok(Response::new(HelloResponse {
+            raft_id: 4,
+            name: "meta-4".into(),
+            ..Default::default()
+        }))
     }
 
     async fn take_over(&self, _: Request<RaftRequest>) -> Answer<RaftReply> {
@@ -60,23 +64,46 @@ async fn a_node_whose_addition_was_interrupted_can_be_removed() {
     let router = transport::server().add_service(RaftServiceServer::new(Stuck));
     let stuck = tokio::spawn(router.serve_with_incoming(transport::incoming(listener)));
 
-    let add = v1::AddMetaNodeRequest { name: "meta-4".into(), address, replaces: String::new() };
-    let mut steps = cluster.admin().add_meta_node(add).await.expect("begins").into_inner();
-    while !steps.message().await.expect("goes on").expect("is not done").step.starts_with("filling") {}
+    let add = v1::AddMetaNodeRequest {
+        name: "meta-4".into(),
+        address,
+        replaces: String::new(),
+    };
+    let mut steps = cluster
+        .admin()
+        .add_meta_node(add)
+        .await
+        .expect("begins")
+        .into_inner();
+    while !steps
+        .message()
+        .await
+        .expect("goes on")
+        .expect("is not done")
+        .step
+        .starts_with("filling")
+    {}
     assert_eq!(cluster.raft().members().len(), 2);
     drop(steps);
 
     let mut admin = cluster.admin();
     let removed = async {
         loop {
-            match admin.remove_meta_node(v1::RemoveMetaNodeRequest { name: "meta-4".into() }).await {
+            match admin
+                .remove_meta_node(v1::RemoveMetaNodeRequest {
+                    name: "meta-4".into(),
+                })
+                .await
+            {
                 Ok(removed) => break removed.into_inner(),
                 // The leader has not noticed yet that the client has left.
                 busy => assert_eq!(code(busy), ErrorCode::Unavailable),
             }
         }
     };
-    let removed = tokio::time::timeout(Duration::from_secs(20), removed).await.expect("the change ends");
+    let removed = tokio::time::timeout(Duration::from_secs(20), removed)
+        .await
+        .expect("the change ends");
     assert_eq!(removed.voters, ["meta-1"]);
     assert_eq!(cluster.raft().members().len(), 1);
     cluster.stop().await;

@@ -96,18 +96,38 @@ impl Storage {
             wire_version: WIRE_VERSION,
             ..Default::default()
         };
-        self.id = self.meta.register_node(request).await.expect("registers").into_inner().node_id;
+        self.id = self
+            .meta
+            .register_node(request)
+            .await
+            .expect("registers")
+            .into_inner()
+            .node_id;
     }
 
     fn held_chunk(chunk: &ChunkId) -> v1::HeldChunk {
-        v1::HeldChunk { chunk_id: id_bytes(chunk.as_bytes()), file_id: vec![7; 16].into(), length: 100 }
+        v1::HeldChunk {
+            chunk_id: id_bytes(chunk.as_bytes()),
+            file_id: vec![7; 16].into(),
+            length: 100,
+        }
     }
 
     fn disk(&self) -> v1::DiskReport {
-        let scrub = v1::ScrubReport { state: v1::ScrubState::Waiting.into(), ..Default::default() };
+        let scrub = v1::ScrubReport {
+            state: v1::ScrubState::Waiting.into(),
+            ..Default::default()
+        };
         let path = format!("/disk-{}", self.number);
-        let (disk_id, failed) = (vec![self.number; 16].into(), self.has_failed);
-        v1::DiskReport { disk_id, path, failed, scrub: Some(scrub), ..Default::default() }
+        let disk_id = vec![self.number; 16].into();
+        let failed = self.has_failed;
+        v1::DiskReport {
+            disk_id,
+            path,
+            failed,
+            scrub: Some(scrub),
+            ..Default::default()
+        }
     }
 
     /// Reads a copy in full for the leader.
@@ -117,8 +137,14 @@ impl Storage {
             self.removed.extend(self.tells_missing.then(|| id.clone()));
         } else if self.bad.remove(&chunk) {
             self.held.remove(&chunk);
-            let (reason, disk) = ("block 3 does not match".into(), format!("/disk-{}", self.number));
-            self.quarantined.push(v1::QuarantinedCopy { chunk_id: id.clone(), reason, disk, ..Default::default() });
+            let reason = "block 3 does not match".into();
+            let disk = format!("/disk-{}", self.number);
+            self.quarantined.push(v1::QuarantinedCopy {
+                chunk_id: id.clone(),
+                reason,
+                disk,
+                ..Default::default()
+            });
         } else {
             self.confirmed.push(id.clone());
         }
@@ -126,7 +152,10 @@ impl Storage {
 
     /// Announces that it stops.
     async fn leave(&mut self) {
-        let left = v1::DeregisterNodeRequest { node_id: self.id, incarnation: self.incarnation };
+        let left = v1::DeregisterNodeRequest {
+            node_id: self.id,
+            incarnation: self.incarnation,
+        };
         self.meta.deregister_node(left).await.expect("is taken");
     }
 
@@ -148,7 +177,12 @@ impl Storage {
             disks: vec![self.disk()],
             ..Default::default()
         };
-        let answer = self.meta.heartbeat(request).await.expect("answers").into_inner();
+        let answer = self
+            .meta
+            .heartbeat(request)
+            .await
+            .expect("answers")
+            .into_inner();
         for id in answer.delete.iter().filter(|_| !self.keeps_copies) {
             self.held.remove(&chunk_id(id).expect("a chunk id"));
             self.deleted.push(id.clone());
@@ -159,10 +193,23 @@ impl Storage {
         answer.confirm.iter().for_each(|id| self.read(id));
         if let Some(asked) = &answer.inventory {
             let after = chunk_id(&asked.after).ok();
-            let rest: Vec<_> = self.held.iter().filter(|c| after.is_none_or(|a| **c > a)).collect();
-            let chunks = rest.iter().take(asked.limit as usize).map(|c| Self::held_chunk(c)).collect();
+            let rest: Vec<_> = self
+                .held
+                .iter()
+                .filter(|c| after.is_none_or(|a| **c > a))
+                .collect();
+            let chunks = rest
+                .iter()
+                .take(asked.limit as usize)
+                .map(|c| Self::held_chunk(c))
+                .collect();
             let last = rest.len() <= asked.limit as usize;
-            self.page = Some(v1::InventoryPage { after: asked.after.clone(), chunks, last, run: asked.run });
+            self.page = Some(v1::InventoryPage {
+                after: asked.after.clone(),
+                chunks,
+                last,
+                run: asked.run,
+            });
         }
         answer
     }
@@ -199,7 +246,10 @@ impl Nodes {
             }
             for job in answer.repair {
                 let chunk = chunk_id(&job.chunk_id).expect("a chunk id");
-                assert!(self.0[i].held.contains(&chunk), "only a holder is told to send");
+                assert!(
+                    self.0[i].held.contains(&chunk),
+                    "only a holder is told to send"
+                );
                 let source = self.0[i].id;
                 self.node(job.target).held.insert(chunk);
                 let result = v1::ReportRepairResultRequest {
@@ -212,24 +262,39 @@ impl Nodes {
                     }],
                     arrived_bytes: 0,
                 };
-                self.0[i].meta.report_repair_result(result).await.expect("is taken");
+                self.0[i]
+                    .meta
+                    .report_repair_result(result)
+                    .await
+                    .expect("is taken");
             }
         }
     }
 
     fn node(&mut self, id: u32) -> &mut Storage {
-        self.0.iter_mut().find(|node| node.id == id).expect("a node")
+        self.0
+            .iter_mut()
+            .find(|node| node.id == id)
+            .expect("a node")
     }
 
     /// Runs rounds until `done` returns true.
-    async fn until(&mut self, cluster: &Cluster, silent: &[u32], done: impl Fn(&v1::ClusterStatusResponse) -> bool) {
+    async fn until(
+        &mut self,
+        cluster: &Cluster,
+        silent: &[u32],
+        done: impl Fn(&v1::ClusterStatusResponse) -> bool,
+    ) {
         self.until_with(cluster, None, silent, done).await;
     }
 
     /// Runs rounds until only `chunks` are garbage. The client renews in the meantime, because until then it may have
     /// removed files open.
     async fn until_released(&mut self, cluster: &Cluster, client: &mut Client, chunks: u64) {
-        self.until_with(cluster, Some(client), &[], |status| status.garbage_chunks == chunks).await;
+        self.until_with(cluster, Some(client), &[], |status| {
+            status.garbage_chunks == chunks
+        })
+        .await;
     }
 
     async fn until_with(
@@ -266,7 +331,13 @@ impl Nodes {
 
     /// Publishes a file of one chunk. If its holders have been silent for too long, all but the `silent` nodes report
     /// first.
-    async fn commit(&mut self, client: &mut Client, (file, chunk): (FileId, ChunkId), holders: &[u32], silent: &[u32]) {
+    async fn commit(
+        &mut self,
+        client: &mut Client,
+        (file, chunk): (FileId, ChunkId),
+        holders: &[u32],
+        silent: &[u32],
+    ) {
         while let Err(error) = client.try_commit(file, chunk, holders).await {
             assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
             self.round(silent).await;
@@ -275,14 +346,27 @@ impl Nodes {
 }
 
 fn full(count: u64) -> impl Fn(&v1::ClusterStatusResponse) -> bool {
-    move |status| status.chunks.is_some_and(|chunks| chunks.full == count && chunks.total == count)
+    move |status| {
+        status
+            .chunks
+            .is_some_and(|chunks| chunks.full == count && chunks.total == count)
+    }
 }
 
 /// Waits for an event of this kind, and returns the texts of all such events.
 async fn events(cluster: &Cluster, kind: &str) -> Vec<String> {
-    let mut ask = v1::ListEventsRequest { wait_ms: 1000, kinds: vec![kind.to_owned()], ..Default::default() };
+    let mut ask = v1::ListEventsRequest {
+        wait_ms: 1000,
+        kinds: vec![kind.to_owned()],
+        ..Default::default()
+    };
     for _ in 0..20 {
-        let answer = cluster.admin().list_events(ask.clone()).await.expect("answers").into_inner();
+        let answer = cluster
+            .admin()
+            .list_events(ask.clone())
+            .await
+            .expect("answers")
+            .into_inner();
         if !answer.events.is_empty() {
             return answer.events.into_iter().map(|event| event.text).collect();
         }
@@ -295,12 +379,20 @@ async fn events(cluster: &Cluster, kind: &str) -> Vec<String> {
 async fn a_node_that_is_nearly_full_is_in_the_event_log_once() {
     let cluster = Cluster::start(quick()).await;
     let mut node = Storage::start(&cluster, 1).await;
-    for used_bytes in [CAPACITY / 2, CAPACITY / 100 * 95, CAPACITY / 100 * 88, CAPACITY] {
+    for used_bytes in [
+        CAPACITY / 2,
+        CAPACITY / 100 * 95,
+        CAPACITY / 100 * 88,
+        CAPACITY,
+    ] {
         node.used_bytes = used_bytes;
         node.beat().await;
     }
     let texts = events(&cluster, "space-low").await;
-    assert!(texts.len() == 1 && texts[0].starts_with("storage-1 is nearly full"), "{texts:?}");
+    assert!(
+        texts.len() == 1 && texts[0].starts_with("storage-1 is nearly full"),
+        "{texts:?}"
+    );
     node.used_bytes = 0;
     node.beat().await;
     node.beat().await;
@@ -328,21 +420,54 @@ async fn a_node_that_comes_and_goes_is_in_the_event_log() {
 async fn placements_name_live_nodes() {
     let cluster = Cluster::start(quick()).await;
     let mut client = Client::open(&cluster, 1).await;
-    let ask = v1::AllocateChunksRequest { session_id: client.session, count: 8, ..Default::default() };
-    assert_eq!(code(client.meta.allocate_chunks(ask.clone()).await), ErrorCode::NotEnoughNodes);
+    let ask = v1::AllocateChunksRequest {
+        session_id: client.session,
+        count: 8,
+        ..Default::default()
+    };
+    assert_eq!(
+        code(client.meta.allocate_chunks(ask.clone()).await),
+        ErrorCode::NotEnoughNodes
+    );
     let mut nodes = Nodes::start(&cluster, 4).await;
-    let answer = client.meta.allocate_chunks(ask.clone()).await.expect("four nodes").into_inner();
+    let answer = client
+        .meta
+        .allocate_chunks(ask.clone())
+        .await
+        .expect("four nodes")
+        .into_inner();
     assert_eq!((answer.placements.len(), answer.nodes.len()), (8, 4));
-    assert!(answer.placements.iter().all(|p| p.nodes.iter().collect::<BTreeSet<_>>().len() == 3));
+    assert!(
+        answer
+            .placements
+            .iter()
+            .all(|p| p.nodes.iter().collect::<BTreeSet<_>>().len() == 3)
+    );
     let first = nodes.0[0].id;
     nodes.0[0].leave().await;
     cluster.until_node(first, v1::NodeState::Suspect).await;
-    let answer = client.meta.allocate_chunks(ask.clone()).await.expect("three nodes").into_inner();
+    let answer = client
+        .meta
+        .allocate_chunks(ask.clone())
+        .await
+        .expect("three nodes")
+        .into_inner();
     assert!(answer.placements.iter().all(|p| !p.nodes.contains(&first)));
-    let room = client.meta.stat_fs(v1::StatFsRequest {}).await.expect("answers").into_inner();
+    let room = client
+        .meta
+        .stat_fs(v1::StatFsRequest {})
+        .await
+        .expect("answers")
+        .into_inner();
     assert_eq!((room.capacity_bytes, room.replication), (4 * CAPACITY, 3));
-    let nobody = v1::AllocateChunksRequest { session_id: 999, ..ask };
-    assert_eq!(code(client.meta.allocate_chunks(nobody).await), ErrorCode::SessionExpired);
+    let nobody = v1::AllocateChunksRequest {
+        session_id: 999,
+        ..ask
+    };
+    assert_eq!(
+        code(client.meta.allocate_chunks(nobody).await),
+        ErrorCode::SessionExpired
+    );
     cluster.stop().await;
 }
 
@@ -363,10 +488,16 @@ async fn an_unknown_run_of_a_node_registers_again_and_another_cluster_is_refused
         wire_version: WIRE_VERSION,
         ..Default::default()
     };
-    assert_eq!(code(node.meta.register_node(request.clone()).await), ErrorCode::WrongCluster);
+    assert_eq!(
+        code(node.meta.register_node(request.clone()).await),
+        ErrorCode::WrongCluster
+    );
     request.wire_version = WIRE_VERSION + 2;
     request.cluster_id = Bytes::new();
-    assert_eq!(code(node.meta.register_node(request).await), ErrorCode::Incompatible);
+    assert_eq!(
+        code(node.meta.register_node(request).await),
+        ErrorCode::Incompatible
+    );
     cluster.stop().await;
 }
 
@@ -399,11 +530,16 @@ async fn a_copy_that_is_lost_before_it_is_looked_up_again_is_not_recorded_then()
     nodes.0[2].held.insert(chunk);
     nodes.0[0].incarnation = 2;
     nodes.0[0].register().await;
-    let lacks_one = |status: &v1::ClusterStatusResponse| status.chunks.is_some_and(|c| c.full == 0 && c.total == 1);
+    let lacks_one = |status: &v1::ClusterStatusResponse| {
+        status.chunks.is_some_and(|c| c.full == 0 && c.total == 1)
+    };
     nodes.until(&cluster, &[], lacks_one).await;
     for _ in 0..75 {
         nodes.round(&[]).await;
-        assert!(lacks_one(&cluster.status().await), "a copy is recorded that is not there");
+        assert!(
+            lacks_one(&cluster.status().await),
+            "a copy is recorded that is not there"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop().await;
@@ -420,9 +556,17 @@ async fn a_missing_copy_and_the_copies_of_a_dead_node_are_replaced() {
     nodes.until(&cluster, &[], full(10)).await;
     let first = nodes.0[0].id;
     // Its copies may be replaced in the same round in which it is declared dead.
-    nodes.until(&cluster, &[first], |status| status.nodes[0].state == v1::NodeState::Dead as i32).await;
+    nodes
+        .until(&cluster, &[first], |status| {
+            status.nodes[0].state == v1::NodeState::Dead as i32
+        })
+        .await;
     nodes.until(&cluster, &[first], full(10)).await;
-    nodes.until(&cluster, &[], |status| status.nodes[0].state == v1::NodeState::Alive as i32).await;
+    nodes
+        .until(&cluster, &[], |status| {
+            status.nodes[0].state == v1::NodeState::Alive as i32
+        })
+        .await;
     // Now there are too many copies, and surplus ones are deleted.
     for _ in 0..300 {
         nodes.round(&[]).await;
@@ -431,9 +575,15 @@ async fn a_missing_copy_and_the_copies_of_a_dead_node_are_replaced() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(nodes.0.iter().map(|node| node.held.len()).sum::<usize>(), 30);
+    assert_eq!(
+        nodes.0.iter().map(|node| node.held.len()).sum::<usize>(),
+        30
+    );
     assert!(full(10)(&cluster.status().await));
-    assert!(nodes.0.iter().map(|node| node.asked).sum::<usize>() >= 30, "three others of each were read before");
+    assert!(
+        nodes.0.iter().map(|node| node.asked).sum::<usize>() >= 30,
+        "three others of each were read before"
+    );
     cluster.stop().await;
 }
 
@@ -451,8 +601,16 @@ async fn a_lost_job_is_given_out_again() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let jobs: Vec<u64> = nodes.0.iter().flat_map(|node| &node.jobs).map(|job| job.job_id).collect();
-    assert!(jobs.len() >= 2 && jobs.iter().collect::<BTreeSet<_>>().len() == jobs.len(), "{jobs:?}");
+    let jobs: Vec<u64> = nodes
+        .0
+        .iter()
+        .flat_map(|node| &node.jobs)
+        .map(|job| job.job_id)
+        .collect();
+    assert!(
+        jobs.len() >= 2 && jobs.iter().collect::<BTreeSet<_>>().len() == jobs.len(),
+        "{jobs:?}"
+    );
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
@@ -468,7 +626,13 @@ async fn removed_files_are_deleted_unless_somebody_reads_them() {
     nodes.store(&mut client, "gone", 3).await;
     // The client has it open, loses its session, and opens a new one.
     client.renew(true, &[kept], &[]).await;
-    client.meta.close_session(v1::CloseSessionRequest { session_id: client.session }).await.expect("closes");
+    client
+        .meta
+        .close_session(v1::CloseSessionRequest {
+            session_id: client.session,
+        })
+        .await
+        .expect("closes");
     let mut client = Client::open_with(&cluster, 1, &[kept]).await;
     client.mutate(unlink("kept")).await.expect("is there");
     client.mutate(unlink("gone")).await.expect("is there");
@@ -476,19 +640,32 @@ async fn removed_files_are_deleted_unless_somebody_reads_them() {
     for _ in 0..20 {
         nodes.round(&[]).await;
     }
-    assert!(nodes.0.iter().all(|node| node.held == BTreeSet::from([kept_chunk])));
+    assert!(
+        nodes
+            .0
+            .iter()
+            .all(|node| node.held == BTreeSet::from([kept_chunk]))
+    );
     client.renew(false, &[], &[kept]).await;
     nodes.until_released(&cluster, &mut client, 0).await;
     for _ in 0..3 {
         nodes.round(&[]).await;
     }
     assert!(nodes.0.iter().all(|node| node.held.is_empty()));
-    assert!(nodes.0[0].beat().await.delete.is_empty(), "what is confirmed is not asked for again");
+    assert!(
+        nodes.0[0].beat().await.delete.is_empty(),
+        "what is confirmed is not asked for again"
+    );
     cluster.stop().await;
 }
 
 fn corruption(chunk: ChunkId, node_id: u32, missing: bool) -> v1::ReportCorruptionRequest {
-    v1::ReportCorruptionRequest { chunk_id: id_bytes(chunk.as_bytes()), node_id, reason: "test\n".into(), missing }
+    v1::ReportCorruptionRequest {
+        chunk_id: id_bytes(chunk.as_bytes()),
+        node_id,
+        reason: "test\n".into(),
+        missing,
+    }
 }
 
 #[tokio::test]
@@ -498,24 +675,52 @@ async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
     let mut nodes = Nodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
     let ids: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    let locate = v1::GetChunkLocationsRequest { chunk_ids: vec![id_bytes(chunk.as_bytes())] };
+    let locate = v1::GetChunkLocationsRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
     // Reports of intact copies, from a liar or over a bad cable, have no effect.
     for id in &ids {
-        client.meta.report_corruption(corruption(chunk, *id, false)).await.expect("is taken");
-        client.meta.report_corruption(corruption(chunk, *id, true)).await.expect("is taken");
+        client
+            .meta
+            .report_corruption(corruption(chunk, *id, false))
+            .await
+            .expect("is taken");
+        client
+            .meta
+            .report_corruption(corruption(chunk, *id, true))
+            .await
+            .expect("is taken");
     }
     for _ in 0..3 {
         nodes.round(&[]).await;
-        let found = client.meta.get_chunk_locations(locate.clone()).await.expect("answers").into_inner();
+        let found = client
+            .meta
+            .get_chunk_locations(locate.clone())
+            .await
+            .expect("answers")
+            .into_inner();
         assert_eq!(found.chunks[0].replicas, ids);
     }
-    assert_eq!(nodes.0.iter().map(|node| node.asked).sum::<usize>(), 3, "asked until they answered, once each");
+    assert_eq!(
+        nodes.0.iter().map(|node| node.asked).sum::<usize>(),
+        3,
+        "asked until they answered, once each"
+    );
     // The copy is really bad: it is removed from the record and replaced, and there are events.
     nodes.0[0].bad.insert(chunk);
-    client.meta.report_corruption(corruption(chunk, ids[0], false)).await.expect("is taken");
+    client
+        .meta
+        .report_corruption(corruption(chunk, ids[0], false))
+        .await
+        .expect("is taken");
     nodes.0[0].beat().await;
     nodes.0[0].beat().await;
-    let found = client.meta.get_chunk_locations(locate.clone()).await.expect("answers").into_inner();
+    let found = client
+        .meta
+        .get_chunk_locations(locate.clone())
+        .await
+        .expect("answers")
+        .into_inner();
     assert_eq!(found.chunks[0].replicas, ids[1..]);
     nodes.until(&cluster, &[], full(1)).await;
     for _ in 0..100 {
@@ -524,16 +729,32 @@ async fn a_report_of_a_bad_copy_is_believed_only_when_its_node_confirms_it() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let (corrupt, aside) = (events(&cluster, "copy-corrupt").await, events(&cluster, "copy-quarantined").await);
-    assert!(corrupt.len() == 1 && corrupt[0].contains("block 3"), "{corrupt:?}");
-    assert!(aside.len() == 1 && aside[0].contains("/disk-1"), "{aside:?}");
+    let corrupt = events(&cluster, "copy-corrupt").await;
+    let aside = events(&cluster, "copy-quarantined").await;
+    assert!(
+        corrupt.len() == 1 && corrupt[0].contains("block 3"),
+        "{corrupt:?}"
+    );
+    assert!(
+        aside.len() == 1 && aside[0].contains("/disk-1"),
+        "{aside:?}"
+    );
     // Another copy is missing altogether.
     nodes.0[1].held.clear();
     nodes.0[1].tells_missing = true;
-    client.meta.report_corruption(corruption(chunk, ids[1], true)).await.expect("is taken");
+    client
+        .meta
+        .report_corruption(corruption(chunk, ids[1], true))
+        .await
+        .expect("is taken");
     nodes.0[1].beat().await;
     nodes.0[1].beat().await;
-    let found = client.meta.get_chunk_locations(locate).await.expect("answers").into_inner();
+    let found = client
+        .meta
+        .get_chunk_locations(locate)
+        .await
+        .expect("answers")
+        .into_inner();
     assert!(!found.chunks[0].replicas.contains(&ids[1]));
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
@@ -548,15 +769,33 @@ async fn a_chunk_whose_copies_are_all_bad_is_missing_and_stays_on_record() {
     for at in 0..3 {
         nodes.0[at].bad.insert(chunk);
         let report = corruption(chunk, nodes.0[at].id, false);
-        client.meta.report_corruption(report).await.expect("is taken");
+        client
+            .meta
+            .report_corruption(report)
+            .await
+            .expect("is taken");
         // A real node would refuse to copy a bad one.
         nodes.0[at].loses_jobs = true;
     }
-    nodes.until(&cluster, &[], |status| status.chunks.is_some_and(|chunks| chunks.missing == 1)).await;
-    let locate = v1::GetChunkLocationsRequest { chunk_ids: vec![id_bytes(chunk.as_bytes())] };
-    let found = client.meta.get_chunk_locations(locate).await.expect("answers").into_inner();
+    nodes
+        .until(&cluster, &[], |status| {
+            status.chunks.is_some_and(|chunks| chunks.missing == 1)
+        })
+        .await;
+    let locate = v1::GetChunkLocationsRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
+    let found = client
+        .meta
+        .get_chunk_locations(locate)
+        .await
+        .expect("answers")
+        .into_inner();
     assert_eq!((found.chunks.len(), found.chunks[0].replicas.len()), (1, 0));
-    assert!(nodes.0.iter().all(|node| node.deleted.is_empty()), "nothing is deleted");
+    assert!(
+        nodes.0.iter().all(|node| node.deleted.is_empty()),
+        "nothing is deleted"
+    );
     cluster.stop().await;
 }
 
@@ -566,26 +805,53 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
     let mut admin = cluster.admin();
     let mut nodes = Nodes::start(&cluster, 2).await;
     let verb = v1::ScrubVerb::Start.into();
-    let unknown = v1::OrderScrubRequest { verb, node_ids: vec![99] };
+    let unknown = v1::OrderScrubRequest {
+        verb,
+        node_ids: vec![99],
+    };
     assert_eq!(code(admin.order_scrub(unknown).await), ErrorCode::NotFound);
-    assert_eq!(code(admin.order_scrub(v1::OrderScrubRequest::default()).await), ErrorCode::InvalidArgument);
+    assert_eq!(
+        code(admin.order_scrub(v1::OrderScrubRequest::default()).await),
+        ErrorCode::InvalidArgument
+    );
     let second = nodes.0[1].id;
-    let one = v1::OrderScrubRequest { verb, node_ids: vec![second] };
+    let one = v1::OrderScrubRequest {
+        verb,
+        node_ids: vec![second],
+    };
     let given = admin.order_scrub(one).await.expect("is taken").into_inner();
     assert_eq!(given.node_ids, [second]);
     assert!(nodes.0[0].beat().await.scrub.is_none());
     let order = nodes.0[1].beat().await.scrub.expect("told");
     assert_eq!((order.number, order.verb), (given.number, verb));
     assert!(nodes.0[1].beat().await.scrub.is_none(), "it has taken it");
-    let pass = v1::ScrubPass { started_ns: 1, ended_ns: 7_000_000_001, chunks: 5, bytes: 6, bad: 1 };
+    let pass = v1::ScrubPass {
+        started_ns: 1,
+        ended_ns: 7_000_000_001,
+        chunks: 5,
+        bytes: 6,
+        bad: 1,
+    };
     let what = Some(v1::disk_notice::What::Pass(pass));
-    let notice = v1::DiskNotice { disk_id: vec![2; 16].into(), disk: "/disk-2".into(), what };
+    let notice = v1::DiskNotice {
+        disk_id: vec![2; 16].into(),
+        disk: "/disk-2".into(),
+        what,
+    };
     for _ in 0..2 {
         nodes.0[1].notices.push(notice.clone());
         nodes.0[1].beat().await;
     }
-    let status = admin.scrub_status(v1::ScrubStatusRequest {}).await.expect("answers").into_inner();
-    let node = status.nodes.iter().find(|node| node.node_id == second).expect("listed");
+    let status = admin
+        .scrub_status(v1::ScrubStatusRequest {})
+        .await
+        .expect("answers")
+        .into_inner();
+    let node = status
+        .nodes
+        .iter()
+        .find(|node| node.node_id == second)
+        .expect("listed");
     assert_eq!((node.order_taken, node.disks.len()), (given.number, 1));
     for _ in 0..100 {
         if !events(&cluster, "scrub-pass").await.is_empty() {
@@ -601,7 +867,11 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
 
 #[tokio::test]
 async fn the_inventory_corrects_the_record_and_unknown_chunks_are_deleted() {
-    let cluster = Cluster::start(Settings { unknown_max: 10, ..quick() }).await;
+    let cluster = Cluster::start(Settings {
+        unknown_max: 10,
+        ..quick()
+    })
+    .await;
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
@@ -611,7 +881,13 @@ async fn the_inventory_corrects_the_record_and_unknown_chunks_are_deleted() {
     node.held = strays.clone();
     node.incarnation = 5;
     node.register().await;
-    nodes.until(&cluster, &[], |status| status.chunks.is_some_and(|chunks| chunks.under_replicated == 1)).await;
+    nodes
+        .until(&cluster, &[], |status| {
+            status
+                .chunks
+                .is_some_and(|chunks| chunks.under_replicated == 1)
+        })
+        .await;
     nodes.until(&cluster, &[], full(1)).await;
     for _ in 0..300 {
         nodes.round(&[]).await;
@@ -629,19 +905,31 @@ async fn what_only_dead_nodes_have_is_not_published() {
     let cluster = Cluster::start(impatient()).await;
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 4).await;
-    let (file, published) = (client.create("f").await, client.create("published").await);
+    let file = client.create("f").await;
+    let published = client.create("published").await;
     let [first, second, third] = [0, 1, 2].map(|n| nodes.0[n].id);
-    let (chunk, old) = (ChunkId::derive(file, 0, 0), ChunkId::derive(published, 0, 0));
+    let chunk = ChunkId::derive(file, 0, 0);
+    let old = ChunkId::derive(published, 0, 0);
     for node in [first, second] {
         nodes.node(node).held.extend([chunk, old]);
     }
-    nodes.commit(&mut client, (published, old), &[first, second], &[]).await;
+    nodes
+        .commit(&mut client, (published, old), &[first, second], &[])
+        .await;
     let both_dead = |status: &v1::ClusterStatusResponse| {
-        status.nodes.iter().filter(|node| node.state == v1::NodeState::Dead as i32).count() == 2
+        status
+            .nodes
+            .iter()
+            .filter(|node| node.state == v1::NodeState::Dead as i32)
+            .count()
+            == 2
     };
     nodes.until(&cluster, &[first, second], both_dead).await;
 
-    let error = client.try_commit(file, chunk, &[first, second]).await.expect_err("it may be lost");
+    let error = client
+        .try_commit(file, chunk, &[first, second])
+        .await
+        .expect_err("it may be lost");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
     let mut other = Client::open(&cluster, 2).await;
@@ -654,11 +942,24 @@ async fn what_only_dead_nodes_have_is_not_published() {
     let third_has_it = client.create("g").await;
     let there = ChunkId::derive(third_has_it, 0, 0);
     nodes.node(third).held.insert(there);
-    nodes.commit(&mut client, (third_has_it, there), &[first, third], &[first, second]).await;
-    let both_back =
-        |status: &v1::ClusterStatusResponse| status.nodes.iter().all(|node| node.state == v1::NodeState::Alive as i32);
+    nodes
+        .commit(
+            &mut client,
+            (third_has_it, there),
+            &[first, third],
+            &[first, second],
+        )
+        .await;
+    let both_back = |status: &v1::ClusterStatusResponse| {
+        status
+            .nodes
+            .iter()
+            .all(|node| node.state == v1::NodeState::Alive as i32)
+    };
     nodes.until(&cluster, &[], both_back).await;
-    nodes.commit(&mut client, (file, chunk), &[first, second], &[]).await;
+    nodes
+        .commit(&mut client, (file, chunk), &[first, second], &[])
+        .await;
     other.lookup("f").await.expect("published");
     cluster.stop().await;
 }
@@ -676,8 +977,19 @@ async fn a_copy_too_many_stays_while_the_others_are_not_confirmed() {
         nodes.round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(nodes.0.iter().map(|node| node.asked).sum::<usize>() > 3, "asked again and again");
-    assert_eq!(nodes.0.iter().filter(|node| node.held.contains(&chunk)).count(), 3, "none was deleted");
+    assert!(
+        nodes.0.iter().map(|node| node.asked).sum::<usize>() > 3,
+        "asked again and again"
+    );
+    assert_eq!(
+        nodes
+            .0
+            .iter()
+            .filter(|node| node.held.contains(&chunk))
+            .count(),
+        3,
+        "none was deleted"
+    );
     let status = cluster.status().await.repair.expect("told");
     assert_eq!((status.over_replicated, status.trimming), (1, 1));
     cluster.stop().await;
@@ -700,20 +1012,46 @@ async fn a_wiped_disk_under_the_same_name_is_noticed_at_once() {
         wire_version: WIRE_VERSION,
         ..Default::default()
     };
-    assert_eq!(code(client.meta.register_node(request.clone()).await), ErrorCode::AlreadyExists);
+    assert_eq!(
+        code(client.meta.register_node(request.clone()).await),
+        ErrorCode::AlreadyExists
+    );
     for _ in 0..5 {
         nodes.round(&[]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(client.meta.register_node(request.clone()).await.is_err(), "the first one reports: it is no successor");
+        assert!(
+            client.meta.register_node(request.clone()).await.is_err(),
+            "the first one reports: it is no successor"
+        );
     }
     nodes
-        .until(&cluster, &[first], |status| status.nodes.iter().any(|n| n.state == v1::NodeState::Suspect as i32))
+        .until(&cluster, &[first], |status| {
+            status
+                .nodes
+                .iter()
+                .any(|n| n.state == v1::NodeState::Suspect as i32)
+        })
         .await;
-    let id = client.meta.register_node(request).await.expect("the first one is silent").into_inner().node_id;
+    let id = client
+        .meta
+        .register_node(request)
+        .await
+        .expect("the first one is silent")
+        .into_inner()
+        .node_id;
     assert_ne!(id, first);
-    nodes.0.push(Storage { id, incarnation: 8, ..Storage::new(&cluster, 77) });
+    nodes.0.push(Storage {
+        id,
+        incarnation: 8,
+        ..Storage::new(&cluster, 77)
+    });
     let status = cluster.status().await;
-    assert!(status.nodes.iter().any(|n| n.node_id == first && n.state == v1::NodeState::Dead as i32));
+    assert!(
+        status
+            .nodes
+            .iter()
+            .any(|n| n.node_id == first && n.state == v1::NodeState::Dead as i32)
+    );
     nodes.until(&cluster, &[first], full(1)).await;
     cluster.stop().await;
 }
@@ -724,12 +1062,23 @@ async fn a_repair_that_finds_no_room_says_so() {
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 2).await;
     nodes.store(&mut client, "f", 2).await;
-    let mut full = Storage { used_bytes: CAPACITY, ..Storage::new(&cluster, 3) };
+    let mut full = Storage {
+        used_bytes: CAPACITY,
+        ..Storage::new(&cluster, 3)
+    };
     full.register().await;
     nodes.0.push(full);
-    let no_room = |status: &v1::ClusterStatusResponse| status.repair.is_some_and(|repair| repair.no_room);
+    let no_room =
+        |status: &v1::ClusterStatusResponse| status.repair.is_some_and(|repair| repair.no_room);
     nodes.until(&cluster, &[], no_room).await;
-    assert_eq!(cluster.status().await.repair.and_then(|repair| repair.eta_ms), None);
+    assert_eq!(
+        cluster
+            .status()
+            .await
+            .repair
+            .and_then(|repair| repair.eta_ms),
+        None
+    );
     cluster.stop().await;
 }
 
@@ -740,35 +1089,86 @@ async fn the_administrator_sees_and_steers_repair() {
     let mut admin = cluster.admin();
     let mut nodes = Nodes::start(&cluster, 2).await;
     let (_, chunk) = nodes.store(&mut client, "f", 2).await;
-    let page = v1::RepairQueueRequest { limit: 10, ..Default::default() };
-    let answer = admin.repair_queue(page.clone()).await.expect("answers").into_inner();
-    assert_eq!((answer.chunks.len(), answer.total, answer.end), (1, 1, true));
+    let page = v1::RepairQueueRequest {
+        limit: 10,
+        ..Default::default()
+    };
+    let answer = admin
+        .repair_queue(page.clone())
+        .await
+        .expect("answers")
+        .into_inner();
+    assert_eq!(
+        (answer.chunks.len(), answer.total, answer.end),
+        (1, 1, true)
+    );
     let waits = |answer: &v1::RepairQueueResponse| answer.chunks[0].wait();
-    assert!(matches!(waits(&answer), v1::RepairWait::Fresh | v1::RepairWait::NoTarget));
-    let now = v1::RepairNowRequest { chunk_ids: vec![id_bytes(chunk.as_bytes())] };
-    let answer = admin.repair_now(now.clone()).await.expect("answers").into_inner();
-    assert_eq!(answer.chunks[0].wait(), v1::RepairWait::NoTarget, "there is no third node");
+    assert!(matches!(
+        waits(&answer),
+        v1::RepairWait::Fresh | v1::RepairWait::NoTarget
+    ));
+    let now = v1::RepairNowRequest {
+        chunk_ids: vec![id_bytes(chunk.as_bytes())],
+    };
+    let answer = admin
+        .repair_now(now.clone())
+        .await
+        .expect("answers")
+        .into_inner();
+    assert_eq!(
+        answer.chunks[0].wait(),
+        v1::RepairWait::NoTarget,
+        "there is no third node"
+    );
 
-    let limits = v1::SetRepairLimitsRequest { bytes_per_s: Some(1), ..Default::default() };
-    let set = admin.set_repair_limits(limits).await.expect("sane").into_inner().limits.expect("told");
+    let limits = v1::SetRepairLimitsRequest {
+        bytes_per_s: Some(1),
+        ..Default::default()
+    };
+    let set = admin
+        .set_repair_limits(limits)
+        .await
+        .expect("sane")
+        .into_inner()
+        .limits
+        .expect("told");
     assert_eq!((set.streams_per_node, set.bytes_per_s), (4, 1));
-    let nonsense = v1::SetRepairLimitsRequest { streams_per_node: Some(0), ..Default::default() };
-    assert_eq!(code(admin.set_repair_limits(nonsense).await), ErrorCode::InvalidArgument);
+    let nonsense = v1::SetRepairLimitsRequest {
+        streams_per_node: Some(0),
+        ..Default::default()
+    };
+    assert_eq!(
+        code(admin.set_repair_limits(nonsense).await),
+        ErrorCode::InvalidArgument
+    );
     nodes.0.push(Storage::start(&cluster, 3).await);
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = true);
-    let status =
-        admin.repair_status(v1::RepairStatusRequest { failures_limit: 9 }).await.expect("answers").into_inner();
+    let status = admin
+        .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
+        .await
+        .expect("answers")
+        .into_inner();
     let progress = status.progress.expect("told");
     assert_eq!((progress.lacking_copies, progress.lacking_bytes), (1, 100));
-    let free = v1::SetRepairLimitsRequest { bytes_per_s: Some(0), ..Default::default() };
+    let free = v1::SetRepairLimitsRequest {
+        bytes_per_s: Some(0),
+        ..Default::default()
+    };
     admin.set_repair_limits(free).await.expect("sane");
     let answer = admin.repair_now(now).await.expect("answers").into_inner();
-    assert_eq!((answer.chunks[0].wait(), answer.chunks[0].target), (v1::RepairWait::InWork, nodes.0[2].id));
+    assert_eq!(
+        (answer.chunks[0].wait(), answer.chunks[0].target),
+        (v1::RepairWait::InWork, nodes.0[2].id)
+    );
     // The job fails, and the cause is remembered.
     while nodes.0.iter().all(|node| node.jobs.is_empty()) {
         nodes.round(&[]).await;
     }
-    let source = nodes.0.iter_mut().find(|node| !node.jobs.is_empty()).expect("waited for");
+    let source = nodes
+        .0
+        .iter_mut()
+        .find(|node| !node.jobs.is_empty())
+        .expect("waited for");
     let job = source.jobs.remove(0);
     let outcome = v1::RepairOutcome {
         job_id: job.job_id,
@@ -777,15 +1177,40 @@ async fn the_administrator_sees_and_steers_repair() {
         code: ErrorCode::NoSpace as u32,
         message: "the disk of storage-3 is full".into(),
     };
-    let report = v1::ReportRepairResultRequest { node_id: source.id, outcomes: vec![outcome], arrived_bytes: 0 };
-    client.meta.report_repair_result(report).await.expect("is taken");
-    let status =
-        admin.repair_status(v1::RepairStatusRequest { failures_limit: 9 }).await.expect("answers").into_inner();
-    assert!(status.failures.iter().any(|f| f.message.contains("is full")), "{:?}", status.failures);
-    let answer = admin.repair_queue(page).await.expect("answers").into_inner();
+    let report = v1::ReportRepairResultRequest {
+        node_id: source.id,
+        outcomes: vec![outcome],
+        arrived_bytes: 0,
+    };
+    client
+        .meta
+        .report_repair_result(report)
+        .await
+        .expect("is taken");
+    let status = admin
+        .repair_status(v1::RepairStatusRequest { failures_limit: 9 })
+        .await
+        .expect("answers")
+        .into_inner();
+    assert!(
+        status
+            .failures
+            .iter()
+            .any(|f| f.message.contains("is full")),
+        "{:?}",
+        status.failures
+    );
+    let answer = admin
+        .repair_queue(page)
+        .await
+        .expect("answers")
+        .into_inner();
     assert!(answer.chunks[0].failure.is_some(), "{answer:?}");
     nodes.0.iter_mut().for_each(|node| node.loses_jobs = false);
-    admin.repair_now(v1::RepairNowRequest::default()).await.expect("answers");
+    admin
+        .repair_now(v1::RepairNowRequest::default())
+        .await
+        .expect("answers");
     nodes.until(&cluster, &[], full(1)).await;
     cluster.stop().await;
 }

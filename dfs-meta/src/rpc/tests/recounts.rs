@@ -21,18 +21,33 @@ async fn the_leader_goes_on_until_all_copies_are_recounted() {
         client.commit(file, ChunkId([n + 1; 32]), &[1, 2, 3]).await;
     }
     let mut newest_event = raft.newest_event();
-    let dies = Command::SetNodeHealth { node: NodeId(1), health: Health::Dead, from: Health::Alive };
-    let wants_fewer = Command::SetReplication { replication: 2, write_quorum: 2 };
+    let dies = Command::SetNodeHealth {
+        node: NodeId(1),
+        health: Health::Dead,
+        from: Health::Alive,
+    };
+    let wants_fewer = Command::SetReplication {
+        replication: 2,
+        write_quorum: 2,
+    };
     for (change, lacking) in [(dies, 10), (wants_fewer, 0)] {
-        raft.propose(change).await.expect("is applied").expect("is possible");
+        raft.propose(change)
+            .await
+            .expect("is applied")
+            .expect("is possible");
         let recounted = async {
             // The end of a recount is an event.
             while raft.peek(State::is_recounting) {
                 newest_event.changed().await.expect("the node runs");
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), recounted).await.expect("it ends");
-        assert_eq!(raft.peek(|state| state.counters().under_replicated), lacking);
+        tokio::time::timeout(Duration::from_secs(20), recounted)
+            .await
+            .expect("it ends");
+        assert_eq!(
+            raft.peek(|state| state.counters().under_replicated),
+            lacking
+        );
         assert_eq!(raft.peek(check), Ok(()));
     }
     cluster.stop().await;

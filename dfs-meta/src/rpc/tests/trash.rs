@@ -14,13 +14,41 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
     let cluster = Cluster::start(quick()).await;
     let raft = cluster.raft();
-    let must = async |command| drop(raft.propose(command).await.expect("is applied").expect("is right"));
-    must(Command::SetTrashRetention { retention_ns: 600_000_000_000 }).await;
+    let must = async |command| {
+        drop(
+            raft.propose(command)
+                .await
+                .expect("is applied")
+                .expect("is right"),
+        )
+    };
+    must(Command::SetTrashRetention {
+        retention_ns: 600_000_000_000,
+    })
+    .await;
     let session = SessionId(Client::open(&cluster, 1).await.session);
-    let (parent, name, kind, file_id) = (InodeId::ROOT, b"f".to_vec(), FileKind::File, FileId([1; 16]));
-    let make = Op::Mknod { parent, name: name.clone(), kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, file_id };
+    let parent = InodeId::ROOT;
+    let name = b"f".to_vec();
+    let kind = FileKind::File;
+    let file_id = FileId([1; 16]);
+    let make = Op::Mknod {
+        parent,
+        name: name.clone(),
+        kind,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        file_id,
+    };
     for (seq, op) in (1..).zip([make, Op::Unlink { parent, name }]) {
-        must(Command::Mutate { session, seq, acked: 0, op }).await;
+        must(Command::Mutate {
+            session,
+            seq,
+            acked: 0,
+            op,
+        })
+        .await;
     }
 
     let until = async |what: &str, holds: &dyn Fn() -> bool| {
@@ -36,15 +64,31 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
     let pass = async |time: Duration| {
         raft.set_clock_ahead(time);
         let now_ns = raft.now_ns();
-        until("the leader writes an entry", &|| raft.applied_ns() >= now_ns).await;
+        until("the leader writes an entry", &|| {
+            raft.applied_ns() >= now_ns
+        })
+        .await;
     };
     let kept = || raft.peek(|state: &State| state.trash_by_age().count());
     // The clock was two days behind.
     pass(MINUTE * 60 * 48).await;
     let until_ns = raft.now_ns() - 12 * 3_600_000_000_000;
-    let filter = Some(v1::TrashFilter { whole: true, until_ns, ..Default::default() });
-    let request = v1::EmptyTrashRequest { filter, dry_run: true, ..Default::default() };
-    let older = cluster.admin().empty_trash(request).await.expect("an answer").into_inner();
+    let filter = Some(v1::TrashFilter {
+        whole: true,
+        until_ns,
+        ..Default::default()
+    });
+    let request = v1::EmptyTrashRequest {
+        filter,
+        dry_run: true,
+        ..Default::default()
+    };
+    let older = cluster
+        .admin()
+        .empty_trash(request)
+        .await
+        .expect("an answer")
+        .into_inner();
     assert_eq!(older.versions, 0, "it was not removed twelve hours ago");
     for _ in 0..2 {
         pass(MINUTE * 4).await;

@@ -31,9 +31,15 @@ pub(super) enum Kind {
 
 impl Kind {
     fn of(byte: u8) -> Option<Self> {
-        [Self::Entry, Self::Truncated, Self::Vote, Self::Committed, Self::Purged]
-            .into_iter()
-            .find(|kind| *kind as u8 == byte)
+        [
+            Self::Entry,
+            Self::Truncated,
+            Self::Vote,
+            Self::Committed,
+            Self::Purged,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -73,7 +79,13 @@ pub(super) fn push(bytes: &mut Vec<u8>, number: u64, kind: Kind, index: u64, val
 }
 
 /// The bytes before a value.
-pub(super) fn head(number: u64, kind: Kind, index: u64, length: u32, value: &[u8]) -> [u8; HEAD_BYTES] {
+pub(super) fn head(
+    number: u64,
+    kind: Kind,
+    index: u64,
+    length: u32,
+    value: &[u8],
+) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
     head[0] = kind as u8;
     head[1..9].copy_from_slice(&index.to_le_bytes());
@@ -94,7 +106,11 @@ pub(super) struct Records<'a> {
 impl<'a> Records<'a> {
     /// Returns `None` if these are not the bytes of the file `number`.
     pub(super) fn of(bytes: &'a [u8], number: u64) -> Option<Self> {
-        (bytes.get(..FILE_HEAD_BYTES)? == file_head(number)).then_some(Self { bytes, number, end: FILE_HEAD_BYTES })
+        (bytes.get(..FILE_HEAD_BYTES)? == file_head(number)).then_some(Self {
+            bytes,
+            number,
+            end: FILE_HEAD_BYTES,
+        })
     }
 }
 
@@ -107,12 +123,19 @@ impl<'a> Iterator for Records<'a> {
         let index = u64::from_le_bytes(*found[1..].first_chunk()?);
         let length = u32::from_le_bytes(*found[9..].first_chunk()?);
         let at = self.end + HEAD_BYTES;
-        let value = self.bytes.get(at..at.checked_add(usize::try_from(length).ok()?)?)?;
+        let value = self
+            .bytes
+            .get(at..at.checked_add(usize::try_from(length).ok()?)?)?;
         if head(self.number, kind, index, length, value) != *found {
             return None;
         }
         self.end = at + value.len();
-        Some(Record { kind, index, at, value })
+        Some(Record {
+            kind,
+            index,
+            at,
+            value,
+        })
     }
 }
 
@@ -124,9 +147,12 @@ mod tests {
     fn every_changed_bit_and_every_cut_ends_the_records_there() {
         let mut bytes = file_head(7).to_vec();
         let mut ends = vec![bytes.len()];
-        for (kind, index, value) in
-            [(Kind::Entry, 1, &b"one"[..]), (Kind::Truncated, 1, b""), (Kind::Vote, 0, b"vote"), (Kind::Entry, 9, b"")]
-        {
+        for (kind, index, value) in [
+            (Kind::Entry, 1, &b"one"[..]),
+            (Kind::Truncated, 1, b""),
+            (Kind::Vote, 0, b"vote"),
+            (Kind::Entry, 9, b""),
+        ] {
             push(&mut bytes, 7, kind, index, value);
             ends.push(bytes.len());
         }

@@ -42,16 +42,26 @@ type Summary = (Vec<(u64, u64)>, Option<Vote>, Option<LogId>, Option<LogId>);
 
 fn summary(dir: &Path) -> Outcome<Summary> {
     let (journal, contents) = Journal::open(dir, SMALL)?;
-    let entries: Vec<(u64, u64)> = contents.entries.iter().map(|(id, _)| (id.leader_id.term, id.index)).collect();
+    let entries: Vec<(u64, u64)> = contents
+        .entries
+        .iter()
+        .map(|(id, _)| (id.leader_id.term, id.index))
+        .collect();
     let read = journal.read(0, u64::MAX)?;
-    let read: Vec<(u64, u64)> = read.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect();
+    let read: Vec<(u64, u64)> = read
+        .iter()
+        .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
+        .collect();
     assert_eq!(read, entries, "what can be read is what was found");
     Ok((entries, contents.vote, contents.committed, contents.purged))
 }
 
 fn names(dir: &Path) -> Outcome<Vec<String>> {
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-    let mut names = fs::read_dir(dir)?.map(name).collect::<io::Result<Vec<_>>>()?;
+    let name =
+        |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+    let mut names = fs::read_dir(dir)?
+        .map(name)
+        .collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
 }
@@ -96,9 +106,12 @@ impl Model {
     fn apply(&mut self, step: &Step, journal: &Journal) -> Outcome {
         match step {
             Step::Append(count) => {
-                let entries: Vec<_> = (self.next()..self.next() + count).map(|index| entry(self.term, index)).collect();
+                let entries: Vec<_> = (self.next()..self.next() + count)
+                    .map(|index| entry(self.term, index))
+                    .collect();
                 journal.put_entries(&entries)?;
-                self.terms.extend(std::iter::repeat_n(self.term, entries.len()));
+                self.terms
+                    .extend(std::iter::repeat_n(self.term, entries.len()));
             }
             Step::Truncate(count) => {
                 let left = self.terms.len().saturating_sub(usize::try_from(*count)?);
@@ -108,7 +121,9 @@ impl Model {
             }
             Step::Purge(count) => {
                 let count = (*count).min(self.terms.len() as u64);
-                let Some(upto) = (self.first + count).checked_sub(1) else { return Ok(()) };
+                let Some(upto) = (self.first + count).checked_sub(1) else {
+                    return Ok(());
+                };
                 self.terms.drain(..usize::try_from(count)?);
                 self.first += count;
                 self.purged = Some(id(1, upto));
@@ -153,7 +168,12 @@ proptest! {
 }
 
 /// `steps` are flushed, `last` is cut at `cut` and lacks 64 bytes at `hole`.
-fn power_fails(steps: &[Step], last: &[Step], cut: prop::sample::Index, hole: prop::sample::Index) -> Outcome {
+fn power_fails(
+    steps: &[Step],
+    last: &[Step],
+    cut: prop::sample::Index,
+    hole: prop::sample::Index,
+) -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut journal = open(dir.path())?;
     let mut model = Model::default();
@@ -193,7 +213,8 @@ fn power_fails(steps: &[Step], last: &[Step], cut: prop::sample::Index, hole: pr
         return Ok(());
     }
     let mut bytes = fs::read(&path)?;
-    let (cut, hole) = (end + cut.index(unwritten + 1), end + hole.index(unwritten));
+    let cut = end + cut.index(unwritten + 1);
+    let hole = end + hole.index(unwritten);
     bytes[cut..].fill(0);
     let hole_end = (hole + 64).min(bytes.len());
     bytes[hole..hole_end].fill(0);
@@ -206,7 +227,10 @@ fn power_fails(steps: &[Step], last: &[Step], cut: prop::sample::Index, hole: pr
     journal.put_vote(record(&vote));
     journal.flush()?;
     drop(journal);
-    assert_eq!(summary(dir.path())?, (found.0, Some(vote), found.2, found.3));
+    assert_eq!(
+        summary(dir.path())?,
+        (found.0, Some(vote), found.2, found.3)
+    );
     Ok(())
 }
 
@@ -215,7 +239,12 @@ fn damage_in_a_sealed_file_is_refused_and_a_missing_file_is_named() -> Outcome {
     let dir = tempfile::tempdir()?;
     fill(&open(dir.path())?, 300)?;
     assert!(names(dir.path())?.len() > 3, "{:?}", names(dir.path())?);
-    let refused = || Journal::open(dir.path(), FILE_BYTES).err().expect("refused").to_string();
+    let refused = || {
+        Journal::open(dir.path(), FILE_BYTES)
+            .err()
+            .expect("refused")
+            .to_string()
+    };
     let path = path_of(dir.path(), 2);
     let good = fs::read(&path)?;
     for at in [0, 30, good.len() / 2, good.len() - 1] {
@@ -223,13 +252,19 @@ fn damage_in_a_sealed_file_is_refused_and_a_missing_file_is_named() -> Outcome {
         bad[at] ^= 4;
         fs::write(&path, &bad)?;
         let error = refused();
-        assert!(error.contains("journal-0000000002") && error.contains("start this node again"), "byte {at}: {error}");
+        assert!(
+            error.contains("journal-0000000002") && error.contains("start this node again"),
+            "byte {at}: {error}"
+        );
     }
     fs::write(&path, &good[..good.len() - 1])?;
     assert!(refused().contains("journal-0000000002"));
     fs::remove_file(&path)?;
     let error = refused();
-    assert!(error.contains("journal-0000000002") && error.contains("missing"), "{error}");
+    assert!(
+        error.contains("journal-0000000002") && error.contains("missing"),
+        "{error}"
+    );
     fs::write(&path, &good)?;
     assert_eq!(summary(dir.path())?.0.len(), 300);
     Ok(())
@@ -245,7 +280,10 @@ fn damage_that_comes_later_is_found_by_the_reader() -> Outcome {
     journal.tail().file.write_all_at(b"!", at + 2)?;
     assert_eq!(journal.read(0, 1)?.len(), 1);
     let error = journal.read(0, 2).expect_err("it is damaged").to_string();
-    assert!(error.contains("entry 1") && error.contains("journal-0000000001"), "{error}");
+    assert!(
+        error.contains("entry 1") && error.contains("journal-0000000001"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -273,7 +311,10 @@ fn what_is_purged_gives_its_files_back_also_after_a_crash() -> Outcome {
     assert_eq!(journal.size_bytes(), size);
     drop(journal);
     let (entries, vote, _, purged) = summary(dir.path())?;
-    assert_eq!(entries, (301..500).map(|index| (1, index)).collect::<Vec<_>>());
+    assert_eq!(
+        entries,
+        (301..500).map(|index| (1, index)).collect::<Vec<_>>()
+    );
     assert_eq!((vote, purged), (Some(Vote::new(7, 1)), Some(id(1, 300))));
     Ok(())
 }
@@ -324,12 +365,21 @@ fn a_damaged_file_costs_nothing_if_the_state_covers_it() -> Outcome {
     let dir = tempfile::tempdir()?;
     let journal = open(dir.path())?;
     fill(&journal, 100)?;
-    let next_file = journal.index().entries.iter().find(|(_, place)| place.file > 1).map(|(index, _)| *index);
+    let next_file = journal
+        .index()
+        .entries
+        .iter()
+        .find(|(_, place)| place.file > 1)
+        .map(|(index, _)| *index);
     let second = next_file.ok_or("there is one file only")?;
     drop(journal);
     let salvaged = |next: u64| -> Outcome<_> {
         let found = Salvage::open(dir.path(), next)?;
-        let indexes: Vec<u64> = found.read(next)?.iter().map(|entry| entry.log_id.index).collect();
+        let indexes: Vec<u64> = found
+            .read(next)?
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect();
         Ok((indexes, found.lost, found.damage.len()))
     };
     assert_eq!(salvaged(0)?, ((0..100).collect(), None, 0));
@@ -340,10 +390,17 @@ fn a_damaged_file_costs_nothing_if_the_state_covers_it() -> Outcome {
         let mut bad = good.clone();
         bad[at] ^= 1;
         fs::write(&path, &bad)?;
-        assert_eq!(salvaged(second)?, ((second..100).collect(), None, 1), "byte {at}");
+        assert_eq!(
+            salvaged(second)?,
+            ((second..100).collect(), None, 1),
+            "byte {at}"
+        );
         let (kept, lost, damage) = salvaged(0)?;
         let end = kept.len() as u64;
-        assert!(kept == (0..end).collect::<Vec<_>>() && end < second, "byte {at}: {kept:?}");
+        assert!(
+            kept == (0..end).collect::<Vec<_>>() && end < second,
+            "byte {at}: {kept:?}"
+        );
         assert_eq!((lost, damage), (Some((end, 99)), 1), "byte {at}");
     }
     fs::remove_file(&path)?;

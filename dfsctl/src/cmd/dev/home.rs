@@ -49,7 +49,11 @@ impl Programs {
         Ok(Self {
             meta: find(&["dfs-meta"])?,
             storage: find(&["dfs-storage"])?,
-            mount: if mount_needed { Some(mount?) } else { mount.ok() },
+            mount: if mount_needed {
+                Some(mount?)
+            } else {
+                mount.ok()
+            },
         })
     }
 
@@ -58,7 +62,10 @@ impl Programs {
         match name {
             Name::Meta(_) => Ok(self.meta.clone()),
             Name::Storage(_) => Ok(self.storage.clone()),
-            Name::Mount => self.mount.clone().ok_or_else(|| Failure::not_found("cannot find the program mount.dfs")),
+            Name::Mount => self
+                .mount
+                .clone()
+                .ok_or_else(|| Failure::not_found("cannot find the program mount.dfs")),
         }
     }
 }
@@ -74,7 +81,8 @@ impl Home {
     /// Opens the directory and creates it if it is missing.
     pub(super) fn create(dir: &Path) -> Result<Self, Failure> {
         let shown = dir.display();
-        durable::create_dir_all(dir).map_err(|error| Failure::io(format!("cannot make {shown}"), &error))?;
+        durable::create_dir_all(dir)
+            .map_err(|error| Failure::io(format!("cannot make {shown}"), &error))?;
         let home = Self::open(dir)?;
         for sub in ["data", "log", "run"] {
             let path = home.dir.join(sub);
@@ -88,10 +96,14 @@ impl Home {
     pub(super) fn open(dir: &Path) -> Result<Self, Failure> {
         let dir = match fs::canonicalize(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(no_cluster(dir)),
-            other => other.map_err(|error| Failure::io(format!("cannot use {}", dir.display()), &error))?,
+            other => other
+                .map_err(|error| Failure::io(format!("cannot use {}", dir.display()), &error))?,
         };
         if dir.to_str().is_none() {
-            return Err(Failure::usage(format!("{}: the path of --dir must be UTF-8", dir.display())));
+            return Err(Failure::usage(format!(
+                "{}: the path of --dir must be UTF-8",
+                dir.display()
+            )));
         }
         Ok(Self { dir })
     }
@@ -109,12 +121,17 @@ impl Home {
         let mut told = false;
         loop {
             let lock = durable::lock_dir(&self.dir);
-            let lock = lock.map_err(|error| Failure::io(format!("cannot lock {}", self.dir.display()), &error))?;
+            let lock = lock.map_err(|error| {
+                Failure::io(format!("cannot lock {}", self.dir.display()), &error)
+            })?;
             if let Some(lock) = lock {
                 return Ok(lock);
             }
             if Instant::now() >= deadline {
-                return Err(Failure::local(format!("another dfsctl works on {}", self.dir.display())));
+                return Err(Failure::local(format!(
+                    "another dfsctl works on {}",
+                    self.dir.display()
+                )));
             }
             if !std::mem::replace(&mut told, true) {
                 out.note("waiting for another dfsctl that works on this cluster ...");
@@ -153,7 +170,9 @@ impl Home {
 
     /// Writes the environment that a shell needs to use the cluster.
     pub(super) fn write_env(&self, plan: &Plan) -> Result<(), Failure> {
-        let programs = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
+        let programs = std::env::current_exe()
+            .ok()
+            .and_then(|exe| exe.parent().map(Path::to_owned));
         let path = self.env_file();
         let written = durable::write_file(&path, &env_text(plan, programs.as_deref()));
         written.map_err(|error| Failure::io(format!("cannot write {}", path.display()), &error))
@@ -180,7 +199,8 @@ fn no_cluster(dir: &Path) -> Failure {
 /// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH` twice.
 fn env_text(plan: &Plan, programs: Option<&Path>) -> Vec<u8> {
     let quoted = |word: &str| shell_quote(word.as_ref());
-    let mut text = OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
+    let mut text =
+        OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
     text.push(quoted(&plan.meta_addresses().join(",")));
     match &plan.mount {
         Some(mount) => {
@@ -229,21 +249,39 @@ mod tests {
         let mut plan = plan();
         plan.mount = Some("/mnt/it's here".into());
         let programs = Path::new("/opt/my dfs");
-        assert_eq!(sourced(&plan, programs, "printf %s \"$DFS_META_ADDRS\""), "127.0.0.1:11001,127.0.0.1:11002");
-        assert_eq!(sourced(&plan, programs, "printf %s \"$DFS_MOUNT\""), "/mnt/it's here");
-        assert_eq!(sourced(&plan, programs, "printf %s \"$PATH\""), "/opt/my dfs:/bin:/usr/bin");
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$DFS_META_ADDRS\""),
+            "127.0.0.1:11001,127.0.0.1:11002"
+        );
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$DFS_MOUNT\""),
+            "/mnt/it's here"
+        );
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$PATH\""),
+            "/opt/my dfs:/bin:/usr/bin"
+        );
     }
 
     #[test]
     fn without_a_mount_an_older_one_is_forgotten() {
-        assert_eq!(sourced(&plan(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""), "unset");
+        assert_eq!(
+            sourced(&plan(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
+            "unset"
+        );
     }
 
     #[test]
     fn a_missing_cluster_is_not_found() {
         let dir = tempfile::tempdir().expect("tmp");
-        assert_eq!(Home::with_plan(dir.path()).expect_err("empty").exit, crate::exit::Exit::NotFound);
+        assert_eq!(
+            Home::with_plan(dir.path()).expect_err("empty").exit,
+            crate::exit::Exit::NotFound
+        );
         let missing = dir.path().join("no");
-        assert_eq!(Home::with_plan(&missing).expect_err("missing").exit, crate::exit::Exit::NotFound);
+        assert_eq!(
+            Home::with_plan(&missing).expect_err("missing").exit,
+            crate::exit::Exit::NotFound
+        );
     }
 }

@@ -41,8 +41,19 @@ pub(super) struct Launch<'a> {
 
 impl<'a> Launch<'a> {
     /// Prepares a start that must complete within `patience`.
-    pub(super) fn new(context: &'a Context, home: &'a Home, programs: Programs, patience: Duration) -> Self {
-        Self { context, home, programs, started: vec![], deadline: Instant::now() + patience }
+    pub(super) fn new(
+        context: &'a Context,
+        home: &'a Home,
+        programs: Programs,
+        patience: Duration,
+    ) -> Self {
+        Self {
+            context,
+            home,
+            programs,
+            started: vec![],
+            deadline: Instant::now() + patience,
+        }
     }
 
     fn out(&self) -> Output {
@@ -56,10 +67,13 @@ impl<'a> Launch<'a> {
 
     /// Starts the process if it is not running, and resumes it if it is paused.
     pub(super) fn ensure(&mut self, plan: &Plan, name: Name) -> Result<(), Failure> {
-        let running = plan.identity(name, self.home).find_all(&self.home.pid_file(name));
+        let running = plan
+            .identity(name, self.home)
+            .find_all(&self.home.pid_file(name));
         if !running.is_empty() {
             if running.iter().any(|running| running.paused) {
-                self.out().note(format!("{name} was paused and is running again"));
+                self.out()
+                    .note(format!("{name} was paused and is running again"));
             }
             for paused in running.iter().filter(|running| running.paused) {
                 let resumed = paused.signal(Signal::Resume);
@@ -71,16 +85,22 @@ impl<'a> Launch<'a> {
             clear_mount_point(plan, self.out())?;
         }
         let program = plan.program(name, self.home, self.programs.executable(name)?);
-        let (log, pid_file) = (self.home.log(name), self.home.pid_file(name));
+        let log = self.home.log(name);
+        let pid_file = self.home.pid_file(name);
         let started = process::start(&program, self.home.dir(), &log, &pid_file);
         let message = || format!("cannot start {name} ({})", program.executable.display());
-        self.started.push((name, started.map_err(|error| Failure::io(message(), &error))?));
+        self.started.push((
+            name,
+            started.map_err(|error| Failure::io(message(), &error))?,
+        ));
         Ok(())
     }
 
     /// Stops the processes that were started.
     pub(super) fn roll_back(&mut self) {
-        self.started.iter_mut().for_each(|(_, started)| started.terminate());
+        self.started
+            .iter_mut()
+            .for_each(|(_, started)| started.terminate());
         let deadline = Instant::now() + ROLLBACK_TIMEOUT;
         for (name, mut started) in self.started.drain(..) {
             started.reap(deadline);
@@ -90,7 +110,11 @@ impl<'a> Launch<'a> {
 
     /// Polls `ready` until it returns true. `what` is the beginning of the error message, such as
     /// `mount did not answer`.
-    fn until(&mut self, what: &str, mut ready: impl FnMut(Duration) -> bool) -> Result<(), Failure> {
+    fn until(
+        &mut self,
+        what: &str,
+        mut ready: impl FnMut(Duration) -> bool,
+    ) -> Result<(), Failure> {
         let begin = Instant::now();
         loop {
             let is_ready = ready(begin.elapsed());
@@ -98,7 +122,11 @@ impl<'a> Launch<'a> {
             // ends.
             for (name, started) in &mut self.started {
                 if let Some(ended) = started.ended() {
-                    return Err(failed(format!("{name} ended at once ({ended})"), *name, started));
+                    return Err(failed(
+                        format!("{name} ended at once ({ended})"),
+                        *name,
+                        started,
+                    ));
                 }
             }
             if is_ready {
@@ -107,7 +135,10 @@ impl<'a> Launch<'a> {
             if Instant::now() >= self.deadline {
                 let message = format!("{what} within the time given");
                 let waited_for = what.split(' ').next().unwrap_or_default();
-                let started = self.started.iter().find(|(name, _)| name.to_string() == waited_for);
+                let started = self
+                    .started
+                    .iter()
+                    .find(|(name, _)| name.to_string() == waited_for);
                 let mut failure = match started.or(self.started.last()) {
                     Some((name, started)) => failed(message, *name, started),
                     None => Failure::local(message),
@@ -120,20 +151,34 @@ impl<'a> Launch<'a> {
     }
 
     /// Waits until every metadata node in `names` answers and knows a leader.
-    pub(super) fn until_metas_serve(&mut self, plan: &Plan, probe: &Probe<'_>, names: &[Name]) -> Result<(), Failure> {
+    pub(super) fn until_metas_serve(
+        &mut self,
+        plan: &Plan,
+        probe: &Probe<'_>,
+        names: &[Name],
+    ) -> Result<(), Failure> {
         for name in names {
             let address = plan.address(*name).unwrap_or_default();
             self.until(&format!("{name} did not find a leader"), |_| {
-                probe.meta(&address).is_some_and(|status| !status.leader.is_empty())
+                probe
+                    .meta(&address)
+                    .is_some_and(|status| !status.leader.is_empty())
             })?;
         }
         Ok(())
     }
 
     /// Waits until the metadata node answers, regardless of the others.
-    pub(super) fn until_meta_answers(&mut self, plan: &Plan, probe: &Probe<'_>, name: Name) -> Result<(), Failure> {
+    pub(super) fn until_meta_answers(
+        &mut self,
+        plan: &Plan,
+        probe: &Probe<'_>,
+        name: Name,
+    ) -> Result<(), Failure> {
         let address = plan.address(name).unwrap_or_default();
-        self.until(&format!("{name} did not answer"), |_| probe.meta(&address).is_some())
+        self.until(&format!("{name} did not answer"), |_| {
+            probe.meta(&address).is_some()
+        })
     }
 
     /// Waits until the storage nodes answer and the leader counts them as alive.
@@ -160,7 +205,8 @@ impl<'a> Launch<'a> {
                 }
             })?;
             if leaderless {
-                self.out().note(format!("{name} answers, but no metadata leader does"));
+                self.out()
+                    .note(format!("{name} answers, but no metadata leader does"));
             }
         }
         Ok(())
@@ -168,9 +214,13 @@ impl<'a> Launch<'a> {
 
     /// Waits until the mount is in the kernel's mount table and answers.
     pub(super) fn until_mount_answers(&mut self, plan: &Plan) -> Result<(), Failure> {
-        let Some(point) = plan.mount.clone() else { return Ok(()) };
+        let Some(point) = plan.mount.clone() else {
+            return Ok(());
+        };
         let point = Path::new(&point);
-        self.until("mount did not answer", |_| is_mounted(point) && mounts::answers(point, MOUNT_TIMEOUT))
+        self.until("mount did not answer", |_| {
+            is_mounted(point) && mounts::answers(point, MOUNT_TIMEOUT)
+        })
     }
 }
 
@@ -194,11 +244,22 @@ fn failed(message: String, name: Name, started: &Started) -> Failure {
 /// change their port.
 ///
 /// Returns the ports of all processes that will be started, reserved against other dfsctl processes.
-pub(super) fn check_ports(plan: &mut Plan, home: &Home, names: &[Name], out: Output) -> Result<Vec<Reserved>, Failure> {
+pub(super) fn check_ports(
+    plan: &mut Plan,
+    home: &Home,
+    names: &[Name],
+    out: Output,
+) -> Result<Vec<Reserved>, Failure> {
     let mut reserved = vec![];
     for name in names {
-        let Some(port) = plan.port(*name) else { continue };
-        if plan.identity(*name, home).find(&home.pid_file(*name)).is_some() {
+        let Some(port) = plan.port(*name) else {
+            continue;
+        };
+        if plan
+            .identity(*name, home)
+            .find(&home.pid_file(*name))
+            .is_some()
+        {
             continue;
         }
         if let Some(own) = Reserved::take(port) {
@@ -211,10 +272,19 @@ pub(super) fn check_ports(plan: &mut Plan, home: &Home, names: &[Name], out: Out
                      `ss -ltnp 'sport = :{port}'`, end it, and try again"
             )));
         };
-        let taken: Vec<u16> = plan.meta_ports.iter().chain(&plan.storage_ports).copied().collect();
-        let fresh = ports::choose(1, &taken).map_err(|error| Failure::io("cannot choose a port", &error))?;
+        let taken: Vec<u16> = plan
+            .meta_ports
+            .iter()
+            .chain(&plan.storage_ports)
+            .copied()
+            .collect();
+        let fresh = ports::choose(1, &taken)
+            .map_err(|error| Failure::io("cannot choose a port", &error))?;
         for fresh in fresh {
-            out.warn(format!("port {port} of {name} is used by another process: it moves to port {}", fresh.port()));
+            out.warn(format!(
+                "port {port} of {name} is used by another process: it moves to port {}",
+                fresh.port()
+            ));
             if let Some(slot) = plan.storage_ports.get_mut((n - 1) as usize) {
                 *slot = fresh.port();
             }
@@ -226,18 +296,27 @@ pub(super) fn check_ports(plan: &mut Plan, home: &Home, names: &[Name], out: Out
 
 /// Creates the mount point and removes dead mounts from it.
 fn clear_mount_point(plan: &Plan, out: Output) -> Result<(), Failure> {
-    let Some(point) = &plan.mount else { return Ok(()) };
+    let Some(point) = &plan.mount else {
+        return Ok(());
+    };
     let point = Path::new(point);
     let shown = point.display();
-    let table = mounts::at(point).map_err(|error| Failure::io("cannot read the mount table", &error))?;
+    let table =
+        mounts::at(point).map_err(|error| Failure::io("cannot read the mount table", &error))?;
     if let Some(other) = table.last() {
         if !other.is_dfs() {
-            return Err(Failure::local(format!("{shown} has another file system mounted ({})", other.kind))
-                .hint(format!("umount {shown}, or name another --mount")));
+            return Err(Failure::local(format!(
+                "{shown} has another file system mounted ({})",
+                other.kind
+            ))
+            .hint(format!("umount {shown}, or name another --mount")));
         }
         if !mounts::is_dead(point, MOUNT_TIMEOUT) {
-            return Err(Failure::local(format!("another cluster is mounted at {shown}"))
-                .hint(format!("name another --mount, or unmount it with `umount {shown}`")));
+            return Err(
+                Failure::local(format!("another cluster is mounted at {shown}")).hint(format!(
+                    "name another --mount, or unmount it with `umount {shown}`"
+                )),
+            );
         }
         out.note(format!("unmounting {shown}, whose process has died"));
         // A live mount may be below the dead one.
@@ -245,15 +324,19 @@ fn clear_mount_point(plan: &Plan, out: Output) -> Result<(), Failure> {
             && mounts::is_dead(point, MOUNT_TIMEOUT)
         {
             mounts::detach(point).map_err(|error| {
-                Failure::io(format!("cannot unmount {shown}, whose process has died"), &error)
-                    .hint(format!("run `umount -l {shown}` as root"))
+                Failure::io(
+                    format!("cannot unmount {shown}, whose process has died"),
+                    &error,
+                )
+                .hint(format!("run `umount -l {shown}` as root"))
             })?;
         }
     }
     match fs::create_dir_all(point) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(Failure::io(format!("cannot make the mount point {shown}"), &error))
-        }
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(Failure::io(
+            format!("cannot make the mount point {shown}"),
+            &error,
+        )),
         _ if !point.is_dir() => Err(Failure::usage(format!("{shown} is not a directory"))),
         _ => Ok(()),
     }

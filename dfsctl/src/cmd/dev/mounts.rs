@@ -21,7 +21,10 @@ use dfs_common::mount_table::{self, Mount};
 /// # Errors
 /// The mount table cannot be read.
 pub(super) fn at(point: &Path) -> io::Result<Vec<Mount>> {
-    Ok(mount_table::read()?.into_iter().filter(|mount| mount.path == point).collect())
+    Ok(mount_table::read()?
+        .into_iter()
+        .filter(|mount| mount.path == point)
+        .collect())
 }
 
 /// Detaches a mount immediately, even if programs have files open in it.
@@ -37,7 +40,13 @@ pub(super) fn detach(point: &Path) -> io::Result<()> {
     let error = io::Error::last_os_error();
     for program in ["fusermount3", "fusermount"] {
         let mut command = Command::new(program);
-        command.arg("-uz").arg("--").arg(point).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .arg("-uz")
+            .arg("--")
+            .arg(point)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         if command.status().is_ok_and(|status| status.success()) {
             return Ok(());
         }
@@ -54,7 +63,9 @@ pub(super) fn answers(point: &Path, patience: Duration) -> bool {
 /// `patience`, because its process may still exist.
 pub(super) fn is_dead(point: &Path, patience: Duration) -> bool {
     ask(point, patience, |point| {
-        let Ok(point) = CString::new(point.as_os_str().as_bytes()) else { return false };
+        let Ok(point) = CString::new(point.as_os_str().as_bytes()) else {
+            return false;
+        };
         let mut space = std::mem::MaybeUninit::<libc::statfs>::uninit();
         // The kernel never answers statfs from its cache, as it may do for stat.
         // SAFETY: the path is valid and NUL-terminated, and the buffer for the result, which is not read, is large

@@ -40,20 +40,34 @@ impl Target {
                 _ => failure.hint(format!("it has {}", names.join(", "))),
             });
         }
-        Ok(Self { home, plan, name: one.name, _lock: lock })
+        Ok(Self {
+            home,
+            plan,
+            name: one.name,
+            _lock: lock,
+        })
     }
 
     fn running(&self) -> Option<Running> {
-        self.plan.identity(self.name, &self.home).find(&self.home.pid_file(self.name))
+        self.plan
+            .identity(self.name, &self.home)
+            .find(&self.home.pid_file(self.name))
     }
 
     fn all_running(&self) -> Vec<Running> {
-        self.plan.identity(self.name, &self.home).find_all(&self.home.pid_file(self.name))
+        self.plan
+            .identity(self.name, &self.home)
+            .find_all(&self.home.pid_file(self.name))
     }
 
     fn must_run(&self) -> Result<Running, Failure> {
-        let hint = format!("`dfsctl dev start {} --dir {}` starts it", self.name, self.home.dir().display());
-        self.running().ok_or_else(|| Failure::local(format!("{} is not running", self.name)).hint(hint))
+        let hint = format!(
+            "`dfsctl dev start {} --dir {}` starts it",
+            self.name,
+            self.home.dir().display()
+        );
+        self.running()
+            .ok_or_else(|| Failure::local(format!("{} is not running", self.name)).hint(hint))
     }
 }
 
@@ -61,9 +75,15 @@ impl Target {
     /// Prints the result: `text`, or the process as in `dev status --json`.
     fn report(&self, context: &Context, text: String) -> Result<(), Failure> {
         if context.out.json {
-            return context.out.value(&Process::new(&self.home, &self.plan, self.name));
+            return context
+                .out
+                .value(&Process::new(&self.home, &self.plan, self.name));
         }
-        if context.out.quiet { Ok(()) } else { context.out.line(text) }
+        if context.out.quiet {
+            Ok(())
+        } else {
+            context.out.line(text)
+        }
     }
 }
 
@@ -71,7 +91,10 @@ pub(super) fn start(context: &Context, one: &One) -> Result<(), Failure> {
     let mut target = Target::new(context, one)?;
     let name = target.name;
     if let Some(running) = target.running().filter(|running| !running.paused) {
-        return target.report(context, format!("{name} is running already (pid {})", running.pid));
+        return target.report(
+            context,
+            format!("{name} is running already (pid {})", running.pid),
+        );
     }
     let reserved = check_ports(&mut target.plan, &target.home, &[name], context.out)?;
     target.plan.served = true;
@@ -86,7 +109,10 @@ pub(super) fn start(context: &Context, one: &One) -> Result<(), Failure> {
         }
         return Err(failure);
     }
-    let pid = target.running().map(|running| running.pid.to_string()).unwrap_or_default();
+    let pid = target
+        .running()
+        .map(|running| running.pid.to_string())
+        .unwrap_or_default();
     target.report(context, format!("{name} is running (pid {pid})"))
 }
 
@@ -101,12 +127,17 @@ fn start_and_wait(
     let probe = Probe::new(context, plan)?;
     match name {
         Name::Meta(_) => {
-            let up =
-                plan.metas().iter().filter(|n| plan.identity(**n, home).find(&home.pid_file(**n)).is_some()).count();
+            let up = plan
+                .metas()
+                .iter()
+                .filter(|n| plan.identity(**n, home).find(&home.pid_file(**n)).is_some())
+                .count();
             if up * 2 > plan.meta_ports.len() {
                 launch.until_metas_serve(plan, &probe, &[name])
             } else {
-                context.out.note("less than a majority of the metadata nodes is running: there is no leader yet");
+                context.out.note(
+                    "less than a majority of the metadata nodes is running: there is no leader yet",
+                );
                 launch.until_meta_answers(plan, &probe, name)
             }
         }
@@ -137,13 +168,19 @@ pub(super) fn kill(context: &Context, one: &One) -> Result<(), Failure> {
 pub(super) fn pause(context: &Context, one: &One) -> Result<(), Failure> {
     let target = Target::new(context, one)?;
     target.must_run()?;
-    target.all_running().iter().try_for_each(|running| send(target.name, running, Signal::Pause))?;
+    target
+        .all_running()
+        .iter()
+        .try_for_each(|running| send(target.name, running, Signal::Pause))?;
     target.report(context, format!("{} is paused", target.name))
 }
 
 pub(super) fn resume(context: &Context, one: &One) -> Result<(), Failure> {
     let target = Target::new(context, one)?;
     target.must_run()?;
-    target.all_running().iter().try_for_each(|running| send(target.name, running, Signal::Resume))?;
+    target
+        .all_running()
+        .iter()
+        .try_for_each(|running| send(target.name, running, Signal::Resume))?;
     target.report(context, format!("{} is running again", target.name))
 }

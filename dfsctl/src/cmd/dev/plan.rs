@@ -55,7 +55,11 @@ impl FromStr for Name {
         let error = || ParseNameError(text.to_owned());
         let number = |digits: &str| {
             let plain = !digits.starts_with(['0', '+']);
-            digits.parse::<u32>().ok().filter(|_| plain).ok_or_else(error)
+            digits
+                .parse::<u32>()
+                .ok()
+                .filter(|_| plain)
+                .ok_or_else(error)
         };
         match text.split_once('-') {
             Some(("meta", n)) => number(n).map(Self::Meta),
@@ -116,10 +120,16 @@ impl Options {
                 *slot = given.to_vec();
             }
         };
-        set(&mut self.heartbeat, args.heartbeat.map(|time| time.to_string()));
+        set(
+            &mut self.heartbeat,
+            args.heartbeat.map(|time| time.to_string()),
+        );
         set(&mut self.suspect, args.suspect.map(|time| time.to_string()));
         set(&mut self.dead, args.dead.map(|time| time.to_string()));
-        set(&mut self.capacity, args.capacity.map(|size| size.to_string()));
+        set(
+            &mut self.capacity,
+            args.capacity.map(|size| size.to_string()),
+        );
         list(&mut self.meta_args, &args.meta_arg);
         list(&mut self.storage_args, &args.storage_arg);
         list(&mut self.mount_options, &args.mount_opt);
@@ -128,14 +138,17 @@ impl Options {
 
     /// Checks that a metadata node accepts these times. A combination that it refuses must not be stored.
     fn check(&self) -> Result<(), Failure> {
-        let time = |given: &Option<String>, default| given.as_deref().map_or(Ok(default), str::parse::<Span>);
+        let time = |given: &Option<String>, default| {
+            given.as_deref().map_or(Ok(default), str::parse::<Span>)
+        };
         let bad = |error| Failure::local(format!("cluster.json has an invalid time: {error}"));
         // These are the defaults of dfs-meta.
         let heartbeat = time(&self.heartbeat, Span(Duration::from_secs(3))).map_err(bad)?;
         let suspect = time(&self.suspect, Span(Duration::from_secs(10))).map_err(bad)?;
         let dead = time(&self.dead, Span(Duration::from_secs(30))).map_err(bad)?;
         if heartbeat.0.is_zero() || suspect.0 < heartbeat.0 * 2 {
-            let message = format!("--suspect {suspect} must be at least twice --heartbeat {heartbeat}");
+            let message =
+                format!("--suspect {suspect} must be at least twice --heartbeat {heartbeat}");
             return Err(Failure::usage(message).hint("give both"));
         }
         if dead.0 <= suspect.0 {
@@ -151,12 +164,16 @@ impl Plan {
     pub(super) fn load(file: &Path) -> Result<Option<Self>, Failure> {
         let text = match fs::read(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|error| Failure::io(format!("cannot read {}", file.display()), &error))?,
+            other => other
+                .map_err(|error| Failure::io(format!("cannot read {}", file.display()), &error))?,
         };
         let plan: Self = serde_json::from_slice(&text)
             .map_err(|error| Failure::local(format!("{} is damaged: {error}", file.display())))?;
         if plan.version > VERSION || plan.meta_ports.is_empty() || plan.storage_ports.is_empty() {
-            return Err(Failure::local(format!("{} was written by another version of dfsctl", file.display())));
+            return Err(Failure::local(format!(
+                "{} was written by another version of dfsctl",
+                file.display()
+            )));
         }
         Ok(Some(plan))
     }
@@ -184,11 +201,16 @@ impl Plan {
         let wanted = args.replication.unwrap_or(3);
         if wanted > storages {
             let nodes = counted(storages.into(), "storage node");
-            out.note(format!("{nodes} cannot hold {wanted} copies: replication is {storages}"));
+            out.note(format!(
+                "{nodes} cannot hold {wanted} copies: replication is {storages}"
+            ));
         }
         if !matches!(metas, 1 | 3 | 5) {
             let why = if metas.is_multiple_of(2) {
-                format!("an even number of metadata nodes survives no more failures than {}", metas - 1)
+                format!(
+                    "an even number of metadata nodes survives no more failures than {}",
+                    metas - 1
+                )
             } else {
                 "a cluster is formed of at most 5 metadata nodes".to_owned()
             };
@@ -218,9 +240,13 @@ impl Plan {
     /// # Errors
     /// The options contradict the existing cluster.
     pub(super) fn agree(&mut self, args: &Up, dir: &Path) -> Result<bool, Failure> {
-        let (metas, storages) = (self.meta_ports.len(), self.storage_ports.len());
-        let differs = |given: Option<u32>, have: usize| given.is_some_and(|given| given as usize != have);
-        let replication = args.replication.map(|wanted| wanted.min(u32::try_from(storages).unwrap_or(u32::MAX)));
+        let metas = self.meta_ports.len();
+        let storages = self.storage_ports.len();
+        let differs =
+            |given: Option<u32>, have: usize| given.is_some_and(|given| given as usize != have);
+        let replication = args
+            .replication
+            .map(|wanted| wanted.min(u32::try_from(storages).unwrap_or(u32::MAX)));
         if differs(args.meta_nodes, metas)
             || differs(args.storage_nodes, storages)
             || differs(replication, self.replication as usize)
@@ -247,7 +273,11 @@ impl Plan {
     /// All processes in start order.
     pub(super) fn names(&self) -> Vec<Name> {
         let mount = self.mount.iter().map(|_| Name::Mount);
-        self.metas().into_iter().chain(self.storages()).chain(mount).collect()
+        self.metas()
+            .into_iter()
+            .chain(self.storages())
+            .chain(mount)
+            .collect()
     }
 
     pub(super) fn metas(&self) -> Vec<Name> {
@@ -255,7 +285,10 @@ impl Plan {
     }
 
     pub(super) fn storages(&self) -> Vec<Name> {
-        (1..).take(self.storage_ports.len()).map(Name::Storage).collect()
+        (1..)
+            .take(self.storage_ports.len())
+            .map(Name::Storage)
+            .collect()
     }
 
     /// Port of a node; `None` for the mount and for nodes that do not exist.
@@ -275,7 +308,10 @@ impl Plan {
 
     /// Addresses of the metadata nodes.
     pub(super) fn meta_addresses(&self) -> Vec<String> {
-        self.meta_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect()
+        self.meta_ports
+            .iter()
+            .map(|port| format!("127.0.0.1:{port}"))
+            .collect()
     }
 
     /// Whether the cluster has this process.
@@ -286,7 +322,9 @@ impl Plan {
     /// Arguments by which the process is recognized, because no other process has them.
     pub(super) fn identity(&self, name: Name, home: &Home) -> Identity {
         let arguments = match name {
-            Name::Meta(_) | Name::Storage(_) => vec!["--data-dir".into(), self.data_dirs(name, home)],
+            Name::Meta(_) | Name::Storage(_) => {
+                vec!["--data-dir".into(), self.data_dirs(name, home)]
+            }
             Name::Mount => self.mount_words(),
         };
         Identity { arguments }
@@ -298,12 +336,17 @@ impl Plan {
         if self.disks == 1 || !matches!(name, Name::Storage(_)) {
             return dir.into_os_string();
         }
-        let dirs: Vec<OsString> = (1..=self.disks).map(|n| dir.join(format!("disk-{n}")).into_os_string()).collect();
+        let dirs: Vec<OsString> = (1..=self.disks)
+            .map(|n| dir.join(format!("disk-{n}")).into_os_string())
+            .collect();
         dirs.join(",".as_ref())
     }
 
     fn mount_words(&self) -> Vec<OsString> {
-        vec![self.meta_addresses().join(",").into(), self.mount.clone().unwrap_or_default().into()]
+        vec![
+            self.meta_addresses().join(",").into(),
+            self.mount.clone().unwrap_or_default().into(),
+        ]
     }
 
     /// The command line of a process.
@@ -315,12 +358,20 @@ impl Plan {
             Name::Meta(_) => {
                 self.node_words(name, home, &mut pair);
                 let peers = self.metas().into_iter().zip(self.meta_addresses());
-                let peers: Vec<_> = peers.map(|(peer, address)| format!("{peer}={address}")).collect();
+                let peers: Vec<_> = peers
+                    .map(|(peer, address)| format!("{peer}={address}"))
+                    .collect();
                 pair("--peers", peers.join(",").into());
                 pair("--replication", self.replication.to_string().into());
-                pair("--write-quorum", (self.replication / 2 + 1).to_string().into());
-                let times =
-                    [("--heartbeat", &options.heartbeat), ("--suspect", &options.suspect), ("--dead", &options.dead)];
+                pair(
+                    "--write-quorum",
+                    (self.replication / 2 + 1).to_string().into(),
+                );
+                let times = [
+                    ("--heartbeat", &options.heartbeat),
+                    ("--suspect", &options.suspect),
+                    ("--dead", &options.dead),
+                ];
                 for (key, time) in times {
                     if let Some(time) = time {
                         pair(key, time.into());
@@ -344,7 +395,10 @@ impl Plan {
                 words.extend(["-f".into(), "--supervise".into()]);
             }
         }
-        Program { executable, arguments: words }
+        Program {
+            executable,
+            arguments: words,
+        }
     }
 
     fn node_words(&self, name: Name, home: &Home, pair: &mut impl FnMut(&str, OsString)) {
@@ -359,7 +413,9 @@ impl Plan {
 /// The mount point as the kernel reports it: absolute and without symbolic links. The last component is not accessed,
 /// because that would fail if the process of the mount is dead, and block if it hangs.
 fn mount_point(args: &Up) -> Result<Option<String>, Failure> {
-    let Some(path) = &args.mount else { return Ok(None) };
+    let Some(path) = &args.mount else {
+        return Ok(None);
+    };
     let shown = path.display();
     let fail = |error: &io::Error| Failure::io(format!("cannot use {shown} as mount point"), error);
     let absolute = std::path::absolute(path).map_err(|error| fail(&error))?;
@@ -369,10 +425,14 @@ fn mount_point(args: &Up) -> Result<Option<String>, Failure> {
         Err(_) => absolute,
     };
     let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name()) else {
-        return Err(Failure::usage("the root directory cannot be the mount point"));
+        return Err(Failure::usage(
+            "the root directory cannot be the mount point",
+        ));
     };
     fs::create_dir_all(parent).map_err(|error| fail(&error))?;
-    let point = fs::canonicalize(parent).map_err(|error| fail(&error))?.join(name);
+    let point = fs::canonicalize(parent)
+        .map_err(|error| fail(&error))?
+        .join(name);
     point
         .into_os_string()
         .into_string()

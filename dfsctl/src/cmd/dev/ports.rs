@@ -63,7 +63,10 @@ pub(super) fn choose(count: usize, taken: &[u16]) -> io::Result<Vec<Reserved>> {
             chosen.extend(Reserved::take(port));
         }
     }
-    Err(io::Error::new(io::ErrorKind::AddrInUse, format!("no free loopback port in {range:?}")))
+    Err(io::Error::new(
+        io::ErrorKind::AddrInUse,
+        format!("no free loopback port in {range:?}"),
+    ))
 }
 
 fn candidates() -> Range<u16> {
@@ -73,8 +76,16 @@ fn candidates() -> Range<u16> {
 
 /// The ports below the kernel's range, or all ports if that range starts too low.
 fn range_below(ip_local_port_range: &str) -> Range<u16> {
-    let first = ip_local_port_range.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(32_768);
-    if first >= PORT_MIN + 2_000 { PORT_MIN..first } else { PORT_MIN..u16::MAX }
+    let first = ip_local_port_range
+        .split_whitespace()
+        .next()
+        .and_then(|word| word.parse().ok())
+        .unwrap_or(32_768);
+    if first >= PORT_MIN + 2_000 {
+        PORT_MIN..first
+    } else {
+        PORT_MIN..u16::MAX
+    }
 }
 
 #[cfg(test)]
@@ -85,9 +96,17 @@ mod tests {
 
     #[test]
     fn ports_are_distinct_free_and_not_the_ones_taken() {
-        let first: Vec<u16> = choose(20, &[]).expect("free ports").iter().map(Reserved::port).collect();
+        let first: Vec<u16> = choose(20, &[])
+            .expect("free ports")
+            .iter()
+            .map(Reserved::port)
+            .collect();
         let second = choose(20, &first).expect("free ports");
-        let all: BTreeSet<_> = first.iter().copied().chain(second.iter().map(Reserved::port)).collect();
+        let all: BTreeSet<_> = first
+            .iter()
+            .copied()
+            .chain(second.iter().map(Reserved::port))
+            .collect();
         assert_eq!(all.len(), 40);
     }
 

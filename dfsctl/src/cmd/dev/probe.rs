@@ -50,20 +50,31 @@ impl<'a> Probe<'a> {
 
     /// Returns `None` if the request fails or takes too long.
     fn ask<T>(&self, question: impl Future<Output = Result<T, dfs_client::Error>>) -> Option<T> {
-        self.context.block_on(async { tokio::time::timeout(QUESTION_TIMEOUT, question).await.ok()?.ok() })
+        self.context.block_on(async {
+            tokio::time::timeout(QUESTION_TIMEOUT, question)
+                .await
+                .ok()?
+                .ok()
+        })
     }
 }
 
 /// Whether the leader considers the storage node `name` at `address` alive.
 pub(super) fn is_alive(status: &Status, name: &str, address: &str) -> bool {
     let is_up = |state: &str| matches!(state, "alive" | "draining" | "drained" | "maintenance");
-    status.nodes.iter().any(|node| node.name == name && node.address == address && is_up(&node.state))
+    status
+        .nodes
+        .iter()
+        .any(|node| node.name == name && node.address == address && is_up(&node.state))
 }
 
 impl Drop for Probe<'_> {
     fn drop(&mut self) {
         let close = self.dfs.close();
         // No session was opened, so nothing is lost if closing takes too long.
-        drop(self.context.block_on(async { tokio::time::timeout(QUESTION_TIMEOUT, close).await }));
+        drop(
+            self.context
+                .block_on(async { tokio::time::timeout(QUESTION_TIMEOUT, close).await }),
+        );
     }
 }

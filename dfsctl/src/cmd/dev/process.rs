@@ -72,14 +72,21 @@ impl Identity {
         let words: Vec<&[u8]> = cmdline.split(|b| *b == 0).collect();
         !self.arguments.is_empty()
             && words.windows(self.arguments.len()).any(|window| {
-                window.iter().zip(&self.arguments).all(|(word, argument)| *word == argument.as_encoded_bytes())
+                window
+                    .iter()
+                    .zip(&self.arguments)
+                    .all(|(word, argument)| *word == argument.as_encoded_bytes())
             })
     }
 
     /// Finds the process if it is running.
     pub(super) fn find(&self, pid_file: &Path) -> Option<Running> {
-        let hinted = fs::read_to_string(pid_file).ok().and_then(|text| text.trim().parse().ok());
-        hinted.and_then(|pid| self.check(pid)).or_else(|| self.search())
+        let hinted = fs::read_to_string(pid_file)
+            .ok()
+            .and_then(|text| text.trim().parse().ok());
+        hinted
+            .and_then(|pid| self.check(pid))
+            .or_else(|| self.search())
     }
 
     /// Finds all matching processes, the one from the pid file first. A mount has two: its supervisor and the serving
@@ -129,7 +136,9 @@ impl Running {
         // SAFETY: plain system calls on a file descriptor that this value owns, or on a pid that was just verified.
         let result = unsafe {
             match &self.pidfd {
-                Some(fd) => libc::syscall(libc::SYS_pidfd_send_signal, fd.as_raw_fd(), number, 0, 0),
+                Some(fd) => {
+                    libc::syscall(libc::SYS_pidfd_send_signal, fd.as_raw_fd(), number, 0, 0)
+                }
                 None => i64::from(libc::kill(self.pid, number)),
             }
         };
@@ -142,7 +151,11 @@ impl Running {
     /// Whether the process has ended. A zombie counts as ended.
     pub(super) fn is_gone(&self) -> bool {
         if let Some(fd) = &self.pidfd {
-            let mut poll = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            let mut poll = libc::pollfd {
+                fd: fd.as_raw_fd(),
+                events: libc::POLLIN,
+                revents: 0,
+            };
             // SAFETY: a single valid pollfd and a timeout of zero.
             return unsafe { libc::poll(&raw mut poll, 1, 0) } > 0;
         }
@@ -165,7 +178,10 @@ fn open_pidfd(pid: i32) -> Option<OwnedFd> {
     // SAFETY: the system call returns an error or a new file descriptor, which is owned from here on.
     unsafe {
         let fd = libc::syscall(libc::SYS_pidfd_open, pid, 0);
-        i32::try_from(fd).ok().filter(|fd| *fd >= 0).map(|fd| OwnedFd::from_raw_fd(fd))
+        i32::try_from(fd)
+            .ok()
+            .filter(|fd| *fd >= 0)
+            .map(|fd| OwnedFd::from_raw_fd(fd))
     }
 }
 
@@ -180,8 +196,14 @@ fn state(pid: i32) -> Option<char> {
 /// Resident memory of a process, in bytes.
 pub(super) fn resident_bytes(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib * 1024)
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.split_whitespace()
+        .next()?
+        .parse::<u64>()
+        .ok()
+        .map(|kib| kib * 1024)
 }
 
 /// A process that was just started by this dfsctl.
@@ -198,21 +220,38 @@ pub(super) struct Started {
 ///
 /// # Errors
 /// The program cannot be started, or a file cannot be written.
-pub(super) fn start(program: &Program, directory: &Path, log: &Path, pid_file: &Path) -> io::Result<Started> {
+pub(super) fn start(
+    program: &Program,
+    directory: &Path,
+    log: &Path,
+    pid_file: &Path,
+) -> io::Result<Started> {
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let log_start = output.metadata()?.len();
     let mut command = Command::new(&program.executable);
-    command.args(&program.arguments).current_dir(directory).stdin(Stdio::null());
+    command
+        .args(&program.arguments)
+        .current_dir(directory)
+        .stdin(Stdio::null());
     command.stdout(output.try_clone()?).stderr(output);
     // Variables for dfsctl must not reach the servers: DFS_META_ADDRS, for example, has the prefix of the options of
     // dfs-meta.
-    command.env_remove("DFS_META_ADDRS").env_remove("DFS_MOUNT").env_remove("DFS_CONFIG");
+    command
+        .env_remove("DFS_META_ADDRS")
+        .env_remove("DFS_MOUNT")
+        .env_remove("DFS_CONFIG");
     command.env_remove(dfs_common::crash::VARIABLE);
     // The log is a file, but tracing writes colour codes unless told otherwise.
     command.env("NO_COLOR", "1");
     // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
     unsafe {
-        command.pre_exec(|| if libc::setsid() < 0 { Err(io::Error::last_os_error()) } else { Ok(()) });
+        command.pre_exec(|| {
+            if libc::setsid() < 0 {
+                Err(io::Error::last_os_error())
+            } else {
+                Ok(())
+            }
+        });
     }
     let mut child = command.spawn()?;
     if let Err(error) = write_pid(pid_file, child.id()) {
@@ -221,7 +260,11 @@ pub(super) fn start(program: &Program, directory: &Path, log: &Path, pid_file: &
         drop(child.wait());
         return Err(error);
     }
-    Ok(Started { child, log: log.to_owned(), log_start })
+    Ok(Started {
+        child,
+        log: log.to_owned(),
+        log_start,
+    })
 }
 
 /// Replaces the file atomically, so that readers never see a partial number.
@@ -277,15 +320,26 @@ fn tail(log: &Path, from: u64, count: usize) -> io::Result<Vec<String>> {
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<_> = text.lines().collect();
-    Ok(lines[lines.len().saturating_sub(count)..].iter().map(|line| crate::text::escape(line.as_bytes())).collect())
+    Ok(lines[lines.len().saturating_sub(count)..]
+        .iter()
+        .map(|line| crate::text::escape(line.as_bytes()))
+        .collect())
 }
 
 /// Finds a program by one of its names, next to dfsctl or in `PATH`.
 pub(in crate::cmd) fn find_program(names: &[&str]) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
+    let own = std::env::current_exe()
+        .ok()
+        .and_then(|exe| exe.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories: Vec<PathBuf> = own.into_iter().chain(std::env::split_paths(&path)).collect();
-    directories.iter().flat_map(|dir| names.iter().map(move |name| dir.join(name))).find(|path| is_executable(path))
+    let directories: Vec<PathBuf> = own
+        .into_iter()
+        .chain(std::env::split_paths(&path))
+        .collect();
+    directories
+        .iter()
+        .flat_map(|dir| names.iter().map(move |name| dir.join(name)))
+        .find(|path| is_executable(path))
 }
 
 fn is_executable(path: &Path) -> bool {
@@ -318,11 +372,18 @@ mod tests {
 
     fn sleeper(dir: &Path, mark: &str) -> (Started, Identity, PathBuf) {
         // With `sh -c SCRIPT ARG0 ARG...`, the arguments appear in the command line but have no effect.
-        let arguments = ["-c", "sleep 60; :", "sh", "--data-dir", mark].map(OsString::from).to_vec();
-        let program = Program { executable: "/bin/sh".into(), arguments };
+        let arguments = ["-c", "sleep 60; :", "sh", "--data-dir", mark]
+            .map(OsString::from)
+            .to_vec();
+        let program = Program {
+            executable: "/bin/sh".into(),
+            arguments,
+        };
         let pid_file = dir.join("x.pid");
         let started = start(&program, dir, &dir.join("x.log"), &pid_file).expect("starts");
-        let identity = Identity { arguments: vec!["--data-dir".into(), mark.into()] };
+        let identity = Identity {
+            arguments: vec!["--data-dir".into(), mark.into()],
+        };
         (started, identity, pid_file)
     }
 
@@ -349,12 +410,20 @@ mod tests {
     fn a_reused_pid_is_not_ours() {
         let dir = tempfile::tempdir().expect("tmp");
         let (mut started, _, pid_file) = sleeper(dir.path(), "/somebody/else");
-        let ours = Identity { arguments: vec!["--data-dir".into(), "/ours".into()] };
-        assert!(ours.find(&pid_file).is_none(), "the pid file names a process with other arguments");
+        let ours = Identity {
+            arguments: vec!["--data-dir".into(), "/ours".into()],
+        };
+        assert!(
+            ours.find(&pid_file).is_none(),
+            "the pid file names a process with other arguments"
+        );
         fs::write(&pid_file, "1\n").expect("write");
         assert!(ours.find(&pid_file).is_none(), "init is never ours");
         fs::write(&pid_file, "-1\n").expect("write");
-        assert!(ours.find(&pid_file).is_none(), "a negative pid would be a process group");
+        assert!(
+            ours.find(&pid_file).is_none(),
+            "a negative pid would be a process group"
+        );
         started.terminate();
         started.reap(Instant::now() + Duration::from_secs(5));
     }
@@ -366,7 +435,10 @@ mod tests {
         let (mut started, identity, pid_file) = sleeper(dir.path(), &mark);
         let until = |paused: bool| {
             let deadline = Instant::now() + Duration::from_secs(5);
-            while identity.find(&pid_file).is_none_or(|running| running.paused != paused) {
+            while identity
+                .find(&pid_file)
+                .is_none_or(|running| running.paused != paused)
+            {
                 assert!(Instant::now() < deadline, "paused = {paused} never came");
                 thread::sleep(POLL_INTERVAL);
             }
@@ -376,14 +448,19 @@ mod tests {
         until(true).signal(Signal::Resume).expect("signal");
         let running = until(false);
         running.signal(Signal::Kill).expect("signal");
-        assert!(running.wait_gone(Instant::now() + Duration::from_secs(5)), "a zombie counts as gone");
+        assert!(
+            running.wait_gone(Instant::now() + Duration::from_secs(5)),
+            "a zombie counts as gone"
+        );
         assert!(running.signal(Signal::Kill).is_ok(), "ended already");
         assert!(started.ended().is_some());
     }
 
     #[test]
     fn part_of_an_argument_is_no_match() {
-        let identity = Identity { arguments: vec!["--data-dir".into(), "/d/storage-1".into()] };
+        let identity = Identity {
+            arguments: vec!["--data-dir".into(), "/d/storage-1".into()],
+        };
         assert!(identity.matches(b"dfs-storage\0--data-dir\0/d/storage-1\0--rack\0r\0"));
         assert!(!identity.matches(b"dfs-storage\0--data-dir\0/d/storage-11\0"));
         assert!(!identity.matches(b"dfs-storage\0--data-dir\0x\0/d/storage-1\0"));
@@ -401,8 +478,14 @@ mod tests {
 
     #[test]
     fn quoting_for_a_shell() {
-        assert_eq!(shell_quote(OsStr::new("/plain/path-1.x")), "/plain/path-1.x");
-        assert_eq!(shell_quote(OsStr::new("it's a $HOME")), "'it'\\''s a $HOME'");
+        assert_eq!(
+            shell_quote(OsStr::new("/plain/path-1.x")),
+            "/plain/path-1.x"
+        );
+        assert_eq!(
+            shell_quote(OsStr::new("it's a $HOME")),
+            "'it'\\''s a $HOME'"
+        );
         assert_eq!(shell_quote(OsStr::new("")), "''");
     }
 }

@@ -60,17 +60,36 @@ pub(super) struct Process {
 impl Report {
     /// Checks every process and asks the cluster for its leader.
     pub(super) fn new(context: &Context, home: &Home, plan: &Plan) -> Result<Self, Failure> {
-        let processes: Vec<_> = plan.names().into_iter().map(|name| Process::new(home, plan, name)).collect();
-        let runs = |name: &str| processes.iter().any(|process| process.name == name && process.state == "running");
+        let processes: Vec<_> = plan
+            .names()
+            .into_iter()
+            .map(|name| Process::new(home, plan, name))
+            .collect();
+        let runs = |name: &str| {
+            processes
+                .iter()
+                .any(|process| process.name == name && process.state == "running")
+        };
         let mount = plan.mount.clone().map(|path| {
             let mounted = is_mounted(Path::new(&path));
             // Without a running process the mount cannot answer, so the question would only cost its timeout.
-            let answers = mounted && runs("mount") && mounts::answers(Path::new(&path), Duration::from_secs(2));
-            Mounted { path, mounted, answers }
+            let answers = mounted
+                && runs("mount")
+                && mounts::answers(Path::new(&path), Duration::from_secs(2));
+            Mounted {
+                path,
+                mounted,
+                answers,
+            }
         });
         let any_meta = plan.metas().iter().any(|name| runs(&name.to_string()));
-        let leader =
-            if any_meta { Probe::new(context, plan)?.cluster().and_then(|status| status.meta.leader) } else { None };
+        let leader = if any_meta {
+            Probe::new(context, plan)?
+                .cluster()
+                .and_then(|status| status.meta.leader)
+        } else {
+            None
+        };
         Ok(Self {
             dir: home.dir().display().to_string(),
             running: processes.iter().all(|process| process.state == "running")
@@ -137,7 +156,9 @@ impl Process {
             state,
             pid: running.as_ref().map(|running| running.pid),
             address,
-            resident_bytes: running.as_ref().and_then(|running| resident_bytes(running.pid)),
+            resident_bytes: running
+                .as_ref()
+                .and_then(|running| resident_bytes(running.pid)),
             log: home.log(name).display().to_string(),
         }
     }
@@ -156,12 +177,20 @@ pub(super) fn run(context: &Context, place: &Where) -> Result<(), Failure> {
     if report.running {
         return Ok(());
     }
-    let down: Vec<_> = report.processes.iter().filter(|p| p.state != "running").map(|p| p.name.as_str()).collect();
+    let down: Vec<_> = report
+        .processes
+        .iter()
+        .filter(|p| p.state != "running")
+        .map(|p| p.name.as_str())
+        .collect();
     let message = match down.as_slice() {
         [] => "the mount does not answer".to_owned(),
         names => format!("not running: {}", names.join(", ")),
     };
-    Err(Failure::unhealthy(message).hint(format!("`dfsctl dev up --dir {}` starts what is missing", report.dir)))
+    Err(Failure::unhealthy(message).hint(format!(
+        "`dfsctl dev up --dir {}` starts what is missing",
+        report.dir
+    )))
 }
 
 #[cfg(test)]
@@ -173,11 +202,16 @@ mod tests {
     fn dead_processes_have_the_promised_fields() {
         let dir = tempfile::tempdir().expect("tmp");
         let home = Home::create(dir.path()).expect("home");
-        let process = serde_json::to_value(Process::new(&home, &plan(), Name::Storage(2))).expect("serializes");
+        let process = serde_json::to_value(Process::new(&home, &plan(), Name::Storage(2)))
+            .expect("serializes");
         assert_eq!(process["name"], "storage-2");
         assert_eq!(process["state"], "dead");
         assert_eq!(process["address"], "127.0.0.1:12002");
         assert!(process["pid"].is_null());
-        assert!(process["log"].as_str().is_some_and(|log| log.ends_with("/log/storage-2.log")));
+        assert!(
+            process["log"]
+                .as_str()
+                .is_some_and(|log| log.ends_with("/log/storage-2.log"))
+        );
     }
 }

@@ -35,8 +35,15 @@ pub(super) fn run(context: &Context, args: &Up) -> Result<(), Failure> {
         Err(failure) => {
             launch.roll_back();
             let logs = home.dir().join("log");
-            let stopped = format!("what was started has been stopped again; logs are in {}", logs.display());
-            return Err(if failure.hint.is_none() { failure.hint(stopped) } else { failure });
+            let stopped = format!(
+                "what was started has been stopped again; logs are in {}",
+                logs.display()
+            );
+            return Err(if failure.hint.is_none() {
+                failure.hint(stopped)
+            } else {
+                failure
+            });
         }
     };
     if context.out.json {
@@ -52,12 +59,19 @@ pub(super) fn run(context: &Context, args: &Up) -> Result<(), Failure> {
 fn plan(context: &Context, home: &Home, args: &Up) -> Result<(Plan, Vec<Reserved>), Failure> {
     let Some(mut plan) = Plan::load(&home.plan_file())? else {
         if home.has_data() {
-            return Err(Failure::local(format!("{} holds data, but cluster.json is missing", home.dir().display()))
-                .hint("name another --dir, or remove its sub-directory data"));
+            return Err(Failure::local(format!(
+                "{} holds data, but cluster.json is missing",
+                home.dir().display()
+            ))
+            .hint("name another --dir, or remove its sub-directory data"));
         }
         return Plan::make(args, context.out);
     };
-    let runs = |name: &Name| plan.identity(*name, home).find(&home.pid_file(*name)).is_some();
+    let runs = |name: &Name| {
+        plan.identity(*name, home)
+            .find(&home.pid_file(*name))
+            .is_some()
+    };
     let any_runs = plan.names().iter().any(runs);
     if !plan.served && !any_runs {
         home.clear_data()?;
@@ -68,8 +82,10 @@ fn plan(context: &Context, home: &Home, args: &Up) -> Result<(Plan, Vec<Reserved
     let changed = plan.agree(args, home.dir())?;
     if mount_runs && plan.mount != mount {
         let mounted = mount.unwrap_or_default();
-        return Err(Failure::local(format!("the cluster is mounted at {mounted}"))
-            .hint("`dfsctl dev stop mount` unmounts it; then it can be mounted elsewhere"));
+        return Err(
+            Failure::local(format!("the cluster is mounted at {mounted}"))
+                .hint("`dfsctl dev stop mount` unmounts it; then it can be mounted elsewhere"),
+        );
     }
     if changed && any_runs {
         context
@@ -83,15 +99,28 @@ fn plan(context: &Context, home: &Home, args: &Up) -> Result<(Plan, Vec<Reserved
 
 /// Refuses a mount point that would hide the cluster's own files.
 fn check_mount_point(point: &Path, home: &Home) -> Result<(), Failure> {
-    let own = [home.dir().join("data"), home.dir().join("run"), home.dir().join("log")];
+    let own = [
+        home.dir().join("data"),
+        home.dir().join("run"),
+        home.dir().join("log"),
+    ];
     if home.dir().starts_with(point) || own.iter().any(|dir| point.starts_with(dir)) {
-        return Err(Failure::usage(format!("a mount at {} would hide the cluster's own files", point.display())));
+        return Err(Failure::usage(format!(
+            "a mount at {} would hide the cluster's own files",
+            point.display()
+        )));
     }
     Ok(())
 }
 
-fn bring_up(context: &Context, home: &Home, plan: &mut Plan, launch: &mut Launch<'_>) -> Result<Status, Failure> {
-    let (metas, storages) = (plan.metas(), plan.storages());
+fn bring_up(
+    context: &Context,
+    home: &Home,
+    plan: &mut Plan,
+    launch: &mut Launch<'_>,
+) -> Result<Status, Failure> {
+    let metas = plan.metas();
+    let storages = plan.storages();
     for name in &metas {
         launch.ensure(plan, *name)?;
     }
@@ -108,7 +137,9 @@ fn bring_up(context: &Context, home: &Home, plan: &mut Plan, launch: &mut Launch
         launch.ensure(plan, Name::Mount)?;
         launch.until_mount_answers(plan)?;
     }
-    probe.cluster().ok_or_else(|| Failure::unreachable("the metadata leader stopped answering"))
+    probe
+        .cluster()
+        .ok_or_else(|| Failure::unreachable("the metadata leader stopped answering"))
 }
 
 fn words(home: &Home, plan: &Plan, status: &Status, begin: Instant) -> Vec<String> {
@@ -119,7 +150,11 @@ fn words(home: &Home, plan: &Plan, status: &Status, begin: Instant) -> Vec<Strin
         show(home.dir()),
         counted(plan.meta_ports.len() as u64, "metadata node"),
         counted(plan.storage_ports.len() as u64, "storage node"),
-        if plan.replication == 1 { "1 copy".to_owned() } else { format!("{} copies", plan.replication) },
+        if plan.replication == 1 {
+            "1 copy".to_owned()
+        } else {
+            format!("{} copies", plan.replication)
+        },
         begin.elapsed().as_secs_f64()
     )];
     if let Some(mount) = &plan.mount {
@@ -127,12 +162,17 @@ fn words(home: &Home, plan: &Plan, status: &Status, begin: Instant) -> Vec<Strin
     }
     lines.push("next:".into());
     let dir = show(home.dir());
-    lines.push(format!("  . {}    # addresses, mount point and programs for this shell", show(&home.env_file())));
+    lines.push(format!(
+        "  . {}    # addresses, mount point and programs for this shell",
+        show(&home.env_file())
+    ));
     match &plan.mount {
         Some(mount) => lines.push(format!("  cp FILE {}/", show(Path::new(mount)))),
         None => {
             lines.push("  dfsctl upload --file FILE --name NAME".into());
-            lines.push(format!("  dfsctl dev up --dir {dir} --mount PATH    # mount it"));
+            lines.push(format!(
+                "  dfsctl dev up --dir {dir} --mount PATH    # mount it"
+            ));
         }
     }
     lines.push("  dfsctl status".into());

@@ -31,13 +31,19 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     let named = |error: io::Error| Failure::io(format!("cannot write {}", file.display()), &error);
     if file.as_os_str() == "-" || is_stdout(file) {
-        return stream(context, io::stdout().lock(), |error| Failure::stdout(&error));
+        return stream(context, io::stdout().lock(), |error| {
+            Failure::stdout(&error)
+        });
     }
     let there = fs::metadata(file);
     let file = match &there {
         // Write to pipes and devices such as /dev/null directly. They must not be replaced by a file.
         Ok(meta) if !meta.is_file() => {
-            return stream(context, File::options().write(true).open(file).map_err(named)?, named);
+            return stream(
+                context,
+                File::options().write(true).open(file).map_err(named)?,
+                named,
+            );
         }
         // Keep a symbolic link and replace its target.
         Ok(_) => &fs::canonicalize(file).map_err(named)?,
@@ -58,7 +64,11 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
     print(context.out, file, &head, length)
 }
 
-fn stream(context: &Context, out: impl Write, failed: impl Fn(io::Error) -> Failure) -> Result<(), Failure> {
+fn stream(
+    context: &Context,
+    out: impl Write,
+    failed: impl Fn(io::Error) -> Failure,
+) -> Result<(), Failure> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
     context.with_dfs(async |dfs| Ok(dfs.backup(|part| out.write_all(part)).await?))?;
     out.flush().map_err(failed)
@@ -68,15 +78,23 @@ fn write(context: &Context, path: &Path) -> Result<(), Failure> {
     let named = |error: io::Error| Failure::io(format!("cannot write {}", path.display()), &error);
     // A backup lists every file name. A leftover temporary file is removed because it may have a wider mode.
     durable::remove_file(path).map_err(named)?;
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(named)?;
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(named)?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     context.with_dfs(async |dfs| Ok(dfs.backup(|part| out.write_all(part)).await?))?;
-    let file = out.into_inner().map_err(|error| named(error.into_error()))?;
+    let file = out
+        .into_inner()
+        .map_err(|error| named(error.into_error()))?;
     file.sync_all().map_err(named)
 }
 
 fn read(path: &Path) -> Result<(Head, u64), Failure> {
-    let file = File::open(path).map_err(|error| Failure::io(format!("cannot read {}", path.display()), &error))?;
+    let file = File::open(path)
+        .map_err(|error| Failure::io(format!("cannot read {}", path.display()), &error))?;
     backup::verify(file).map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 
@@ -92,13 +110,30 @@ fn print(out: Output, file: &Path, head: &Head, length: u64) -> Result<(), Failu
     }
     let mut facts = Table::bare(&[Align::Left, Align::Left]);
     let mut row = |subject: &str, words: String| facts.row(vec![subject.to_owned(), words]);
-    row("backup", format!("{}, {}, whole", file.display(), bytes(length)));
-    row("cluster", format!("{}, epoch {}", head.cluster_id, head.epoch));
-    row("as of", format!("{} UTC, entry {} of term {}", utc(head.created_ns), head.last_index, head.last_term));
+    row(
+        "backup",
+        format!("{}, {}, whole", file.display(), bytes(length)),
+    );
+    row(
+        "cluster",
+        format!("{}, epoch {}", head.cluster_id, head.epoch),
+    );
+    row(
+        "as of",
+        format!(
+            "{} UTC, entry {} of term {}",
+            utc(head.created_ns),
+            head.last_index,
+            head.last_term
+        ),
+    );
     row("made by", format!("{}, dfs {}", head.made_by, head.version));
     row(
         "holds",
-        format!("{} files and directories, {} chunks, {} storage nodes", head.inodes, head.chunks, head.nodes),
+        format!(
+            "{} files and directories, {} chunks, {} storage nodes",
+            head.inodes, head.chunks, head.nodes
+        ),
     );
     row(
         "settings",
@@ -110,7 +145,10 @@ fn print(out: Output, file: &Path, head: &Head, length: u64) -> Result<(), Failu
         ),
     );
     if head.pending > 0 {
-        row("not in it", format!("{} files that were being written", head.pending));
+        row(
+            "not in it",
+            format!("{} files that were being written", head.pending),
+        );
     }
     out.lines(&facts.lines())
 }
@@ -128,8 +166,15 @@ pub(super) fn restore(out: Output, options: &[OsString]) -> Result<(), Failure> 
         Failure::local("there is no dfs-meta beside dfsctl or in PATH")
             .hint("run `dfs-meta restore` on the machine of the new metadata node")
     })?;
-    let error = Command::new(&program).arg("restore").args(options).args(out.json.then_some("--json")).exec();
-    Err(Failure::io(format!("cannot run {}", program.display()), &error))
+    let error = Command::new(&program)
+        .arg("restore")
+        .args(options)
+        .args(out.json.then_some("--json"))
+        .exec();
+    Err(Failure::io(
+        format!("cannot run {}", program.display()),
+        &error,
+    ))
 }
 
 /// Allows deletions again after a restore, and reports what will be deleted.
@@ -140,19 +185,25 @@ pub(super) fn restore_finish(context: &Context, dry_run: bool, yes: bool) -> Res
             && let Some(restored) = dfs.finish_restore(true).await?
         {
             let copies = restored.unknown_chunks;
-            let what = format!("at least {copies} copies of chunks that were written after the backup");
+            let what =
+                format!("at least {copies} copies of chunks that were written after the backup");
             confirm(context.out, &what).await?;
         }
         Ok(dfs.finish_restore(dry_run).await?)
     })?;
     if context.out.json {
         let of = restored.as_ref().map(super::restored_json);
-        return context.out.value(&json!({ "was_restored": of.is_some(), "dry_run": dry_run, "restored": of }));
+        return context
+            .out
+            .value(&json!({ "was_restored": of.is_some(), "dry_run": dry_run, "restored": of }));
     }
     let Some(restored) = restored else {
-        return context.out.line("the cluster was not restored, or the restore is finished: nothing has changed");
+        return context
+            .out
+            .line("the cluster was not restored, or the restore is finished: nothing has changed");
     };
-    let (as_of, copies) = (utc(restored.as_of_ns), restored.unknown_chunks);
+    let as_of = utc(restored.as_of_ns);
+    let copies = restored.unknown_chunks;
     context.out.lines(&[
         format!("the metadata is as of {as_of} UTC: anything written later is only on the storage nodes, in chunks that the metadata does not list"),
         format!("{copies} copies of such chunks are known so far; more may be found as storage nodes report what they hold"),

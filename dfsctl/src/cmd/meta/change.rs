@@ -8,7 +8,12 @@ use serde_json::json;
 
 use crate::{context::Context, failure::Failure};
 
-pub(super) fn add(context: &Context, name: &str, address: &str, replaces: Option<&String>) -> Result<(), Failure> {
+pub(super) fn add(
+    context: &Context,
+    name: &str,
+    address: &str,
+    replaces: Option<&String>,
+) -> Result<(), Failure> {
     let out = context.out;
     let bar = bar(context);
     let last = RefCell::new(String::new());
@@ -28,7 +33,8 @@ pub(super) fn add(context: &Context, name: &str, address: &str, replaces: Option
         }
     };
     let replaced = replaces.map(String::as_str);
-    let done = context.with_dfs(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
+    let done =
+        context.with_dfs(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
     bar.finish_and_clear();
     done.map_err(|failure| match failure.hint {
         Some(_) => {
@@ -40,7 +46,9 @@ pub(super) fn add(context: &Context, name: &str, address: &str, replaces: Option
         return out.value(&json!({ "added": name, "address": address, "replaced": replaced }));
     }
     match replaced {
-        Some(old) => out.line(format!("{name} at {address} is now a metadata node; {old} no longer is one"))?,
+        Some(old) => out.line(format!(
+            "{name} at {address} is now a metadata node; {old} no longer is one"
+        ))?,
         None => out.line(format!("{name} at {address} is now a metadata node"))?,
     }
     out.note(
@@ -56,11 +64,20 @@ pub(super) fn add(context: &Context, name: &str, address: &str, replaces: Option
 pub(super) fn remove(context: &Context, name: &str) -> Result<(), Failure> {
     let voters = context.with_dfs(async |dfs| Ok(dfs.remove_meta_node(name).await?))?;
     if context.out.json {
-        return context.out.value(&json!({ "removed": name, "voters": voters }));
+        return context
+            .out
+            .value(&json!({ "removed": name, "voters": voters }));
     }
-    context.out.line(format!("{name} is no longer a metadata node; the remaining ones are {}", voters.join(", ")))?;
+    context.out.line(format!(
+        "{name} is no longer a metadata node; the remaining ones are {}",
+        voters.join(", ")
+    ))?;
     if voters.len().is_multiple_of(2) {
-        context.out.warn(format!("{} metadata nodes survive no more failures than {}", voters.len(), voters.len() - 1));
+        context.out.warn(format!(
+            "{} metadata nodes survive no more failures than {}",
+            voters.len(),
+            voters.len() - 1
+        ));
     }
     Ok(())
 }
@@ -69,17 +86,24 @@ pub(super) fn transfer_leader(context: &Context, to: Option<&str>) -> Result<(),
     let (leader, pause) = context.with_dfs(async |dfs| Ok(dfs.transfer_leader(to).await?))?;
     if context.out.json {
         let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
-        return context.out.value(&json!({ "leader": leader, "pause_us": pause_us }));
+        return context
+            .out
+            .value(&json!({ "leader": leader, "pause_us": pause_us }));
     }
-    context.out.line(format!("{leader} is now the leader, after a pause of {:.1} ms", pause.as_secs_f64() * 1000.0))
+    context.out.line(format!(
+        "{leader} is now the leader, after a pause of {:.1} ms",
+        pause.as_secs_f64() * 1000.0
+    ))
 }
 
 fn bar(context: &Context) -> ProgressBar {
     if !context.out.shows_progress() {
         return ProgressBar::hidden();
     }
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} {eta}").expect("the template is right");
-    let bar = ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr()).with_style(style);
+    let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} {eta}")
+        .expect("the template is right");
+    let bar =
+        ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr()).with_style(style);
     bar.enable_steady_tick(Duration::from_millis(200));
     bar
 }

@@ -1,6 +1,9 @@
 //! Crash points of the clients, and of the leader when it answers them.
 
-use std::{fs, io::Write as _, os::unix::process::ExitStatusExt as _, path::PathBuf, process::Stdio, thread};
+use std::{
+    fs, io::Write as _, os::unix::process::ExitStatusExt as _, path::PathBuf, process::Stdio,
+    thread,
+};
 
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, wait};
@@ -19,15 +22,24 @@ fn a_mount_that_dies_leaves_a_whole_file_or_none() -> Result<()> {
         case.mount.arm(point)?;
         let number = case.next;
         case.next += 1;
-        ensure!(files::write(&case.mount.join(name(number)), &content(number)).is_err(), "{point}: its mount was gone");
+        ensure!(
+            files::write(&case.mount.join(name(number)), &content(number)).is_err(),
+            "{point}: its mount was gone"
+        );
         case.mount.await_crash(point)?;
-        ensure!(!case.mount.join(name(number)).exists(), "{point}: a file that was never published");
+        ensure!(
+            !case.mount.join(name(number)).exists(),
+            "{point}: a file that was never published"
+        );
     }
     case.back("meta-1", "unknown-doomed")?;
     case.mount.arm("publish-answered")?;
     let number = case.next;
     case.next += 1;
-    ensure!(files::write(&case.mount.join(name(number)), &content(number)).is_err(), "its mount was gone");
+    ensure!(
+        files::write(&case.mount.join(name(number)), &content(number)).is_err(),
+        "its mount was gone"
+    );
     case.mount.await_crash("publish-answered")?;
     // The writer received no answer, but the file was published, so it must exist.
     case.stored.push(number);
@@ -35,9 +47,11 @@ fn a_mount_that_dies_leaves_a_whole_file_or_none() -> Result<()> {
 }
 
 #[test]
-fn a_mount_that_dies_while_it_publishes_an_open_log_leaves_all_of_it_or_what_was_there() -> Result<()> {
+fn a_mount_that_dies_while_it_publishes_an_open_log_leaves_all_of_it_or_what_was_there()
+-> Result<()> {
     let mut cluster = builder().start()?;
-    let (mut dying, other) = (cluster.mount_with("commit=1")?, cluster.mount()?);
+    let mut dying = cluster.mount_with("commit=1")?;
+    let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
     for (point, left) in [("publish-stored", "old "), ("publish-answered", "old new ")] {
         dying.arm(point)?;
@@ -74,7 +88,8 @@ fn a_restoration_whose_answer_was_lost_is_done_once() -> Result<()> {
     let addresses = case.cluster.meta_addresses();
     let path = format!("/{}", name(number));
     let told = thread::scope(|scope| -> Result<Output> {
-        let restoring = scope.spawn(|| cluster::dfsctl(&["--meta", &addresses, "trash", "restore", &path]));
+        let restoring =
+            scope.spawn(|| cluster::dfsctl(&["--meta", &addresses, "trash", "restore", &path]));
         case.cluster.await_crash("meta-1", "restore-applied")?;
         restoring.join().expect("does not panic")
     })?;
@@ -94,7 +109,11 @@ impl Upload {
         let dir = cluster.scratch()?;
         let source = dir.join("big");
         let sha256 = files::write_noise(&source, 5, 5 << 20)?;
-        Ok(Self { source, manifests: dir.join("manifests"), sha256 })
+        Ok(Self {
+            source,
+            manifests: dir.join("manifests"),
+            sha256,
+        })
     }
 
     fn args(&self, cluster: &Cluster) -> Vec<String> {
@@ -126,11 +145,22 @@ impl Upload {
         ensure!(output.code == 0, "{output:?}");
         let done: serde_json::Value = serde_json::from_str(&output.stdout)?;
         let out = cluster.scratch()?.join("out");
-        cluster.dfsctl_ok(&["download", "--name", "/big", "--out", &out.display().to_string()])?;
+        cluster.dfsctl_ok(&[
+            "download",
+            "--name",
+            "/big",
+            "--out",
+            &out.display().to_string(),
+        ])?;
         ensure!(files::sha256(&out)? == self.sha256, "another content");
         fs::remove_file(out)?;
-        ensure!(fs::read_dir(&self.manifests)?.next().is_none(), "the manifest is left");
-        done["reused_chunks"].as_u64().with_context(|| done.to_string())
+        ensure!(
+            fs::read_dir(&self.manifests)?.next().is_none(),
+            "the manifest is left"
+        );
+        done["reused_chunks"]
+            .as_u64()
+            .with_context(|| done.to_string())
     }
 }
 
@@ -141,9 +171,17 @@ fn dfsctl(args: &[String]) -> Result<Output> {
 /// Runs `dfsctl` until it dies at `point`.
 fn dfsctl_dies(args: &[String], point: &str) -> Result<()> {
     let mut dfsctl = process::command(&bins::path("dfsctl")?);
-    let output = dfsctl.args(args).env(crash::VARIABLE, point).stdin(Stdio::null()).output()?;
+    let output = dfsctl
+        .args(args)
+        .env(crash::VARIABLE, point)
+        .stdin(Stdio::null())
+        .output()?;
     ensure!(output.status.signal().is_some(), "{point}: {output:?}");
-    crash::died_there(output.status, point, &String::from_utf8_lossy(&output.stderr))
+    crash::died_there(
+        output.status,
+        point,
+        &String::from_utf8_lossy(&output.stderr),
+    )
 }
 
 #[test]
@@ -151,10 +189,17 @@ fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
     let mut case = Case::start(builder().meta_flag("--chunk-size", "1M"))?;
     let upload = Upload::new(&case.cluster)?;
     // At the first crash point, the second chunk is stored but not recorded, so only the first one is reused.
-    for (point, reused) in [("upload-stored:2", 1), ("upload-noted:2", 2), ("upload-published", 5)] {
+    for (point, reused) in [
+        ("upload-stored:2", 1),
+        ("upload-noted:2", 2),
+        ("upload-published", 5),
+    ] {
         upload.dies(&case.cluster, point)?;
         let again = upload.goes_on(&case.cluster)?;
-        ensure!(again == reused, "{point}: {again} chunks were not sent again");
+        ensure!(
+            again == reused,
+            "{point}: {again} chunks were not sent again"
+        );
         case.cluster.dfsctl_ok(&["rm", "/big"])?;
     }
     case.write_many(2)?;
@@ -164,7 +209,10 @@ fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
 #[test]
 fn an_upload_is_resumed_although_the_leader_dies_over_its_chunks() -> Result<()> {
     // If every copy is durable before an answer, nobody but the resumed upload reports chunks.
-    let builder = Cluster::builder().faults().meta_flag("--chunk-size", "1M").meta_flag("--write-quorum", "3");
+    let builder = Cluster::builder()
+        .faults()
+        .meta_flag("--chunk-size", "1M")
+        .meta_flag("--write-quorum", "3");
     let mut cluster = builder.start()?;
     let upload = Upload::new(&cluster)?;
     upload.dies(&cluster, "upload-stored:2")?;
@@ -188,13 +236,26 @@ fn a_backup_is_whole_or_not_there() -> Result<()> {
     case.write_many(2)?;
     let file = case.cluster.scratch()?.join("backup");
     let shown = file.display().to_string();
-    let args = ["--meta", &case.cluster.meta_addresses(), "meta", "backup", &shown].map(str::to_owned);
+    let args = [
+        "--meta",
+        &case.cluster.meta_addresses(),
+        "meta",
+        "backup",
+        &shown,
+    ]
+    .map(str::to_owned);
     dfsctl_dies(&args, "backup-written")?;
-    ensure!(!file.exists(), "it has its name although it was not complete");
+    ensure!(
+        !file.exists(),
+        "it has its name although it was not complete"
+    );
     case.cluster.dfsctl_ok(&["meta", "backup", &shown])?;
     let verified = cluster::dfsctl(&["meta", "backup", "--verify", &shown])?;
     ensure!(verified.code == 0, "{verified:?}");
-    ensure!(fs::read_dir(case.cluster.scratch()?)?.count() == 1, "the temporary file was left");
+    ensure!(
+        fs::read_dir(case.cluster.scratch()?)?.count() == 1,
+        "the temporary file was left"
+    );
     case.cluster.wait_healthy()?;
     case.finish()
 }

@@ -32,8 +32,14 @@ fn lengthen_log(mount: &Mount, done: &AtomicBool) -> Result<()> {
 
 #[test]
 fn what_the_log_acknowledged_is_there_after_each_step() -> Result<()> {
-    let flags = [("--snapshot-threshold", "100"), ("--log-keep", "10"), ("--log-file-size", "64K")];
-    let builder = flags.into_iter().fold(builder(), |builder, (flag, value)| builder.meta_flag(flag, value));
+    let flags = [
+        ("--snapshot-threshold", "100"),
+        ("--log-keep", "10"),
+        ("--log-file-size", "64K"),
+    ];
+    let builder = flags.into_iter().fold(builder(), |builder, (flag, value)| {
+        builder.meta_flag(flag, value)
+    });
     let mut case = Case::start(builder)?;
     let points = [
         "log-written:20",
@@ -55,13 +61,18 @@ fn what_the_log_acknowledged_is_there_after_each_step() -> Result<()> {
 /// Name of a metadata node that is not the leader.
 fn follower(cluster: &Cluster) -> Result<String> {
     let leader = cluster.leader()?;
-    let others = (1..=3).map(|i| format!("meta-{i}")).find(|name| *name != leader);
+    let others = (1..=3)
+        .map(|i| format!("meta-{i}"))
+        .find(|name| *name != leader);
     others.context("three of them")
 }
 
 #[test]
 fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Result<()> {
-    let builder = builder().metas(3).meta_flag("--snapshot-threshold", "100").meta_flag("--log-keep", "50");
+    let builder = builder()
+        .metas(3)
+        .meta_flag("--snapshot-threshold", "100")
+        .meta_flag("--log-keep", "50");
     let mut case = Case::start(builder)?;
     case.write_many(4)?;
     let purging = follower(&case.cluster)?;
@@ -77,7 +88,12 @@ fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Re
     case.cluster.wait_alive(3)?;
     let filled = follower(&case.cluster)?;
     for points in [
-        &["join-begun", "join-promised", "snapshot-received", "snapshot-adopted"][..],
+        &[
+            "join-begun",
+            "join-promised",
+            "snapshot-received",
+            "snapshot-adopted",
+        ][..],
         &["snapshot-installed", "join-caught-up"],
     ] {
         let node = case.cluster.node(&filled);
@@ -124,7 +140,10 @@ fn a_vote_that_nobody_heard_of_is_kept() -> Result<()> {
 
 /// Whether all three metadata nodes have the leader's log.
 fn all_have_the_log(cluster: &Cluster) -> bool {
-    let members = cluster.status().map(|status| status["meta"]["members"].clone()).unwrap_or_default();
+    let members = cluster
+        .status()
+        .map(|status| status["meta"]["members"].clone())
+        .unwrap_or_default();
     let members = members.as_array().cloned().unwrap_or_default();
     members.len() == 3 && members.iter().all(|member| member["lag"] == 0)
 }
@@ -147,12 +166,19 @@ fn a_cluster_is_formed_once_although_its_founder_dies() -> Result<()> {
 fn lead_to_death(cluster: &mut Cluster, node: &str, point: &str) -> Result<()> {
     cluster.arm(node, point)?;
     wait::until(&format!("{node} leads"), || {
-        cluster.dfsctl(&["meta", "transfer-leader", node]).is_ok_and(|output| output.code == 0)
+        cluster
+            .dfsctl(&["meta", "transfer-leader", node])
+            .is_ok_and(|output| output.code == 0)
     })
 }
 
 /// Runs a membership change during which `node` dies at `point`. The result of the command does not matter.
-fn change_and_die(cluster: &mut Cluster, node: &str, point: &str, change: &[&str]) -> Result<Output> {
+fn change_and_die(
+    cluster: &mut Cluster,
+    node: &str,
+    point: &str,
+    change: &[&str],
+) -> Result<Output> {
     let addresses = cluster.meta_addresses();
     let args = [&["--meta", &addresses, "--deadline", "5s", "meta"], change].concat();
     thread::scope(|scope| {
@@ -165,7 +191,10 @@ fn change_and_die(cluster: &mut Cluster, node: &str, point: &str, change: &[&str
 #[test]
 fn changes_of_the_membership_are_completed_or_taken_back() -> Result<()> {
     // No other node may be elected between the transfer of the leadership and the change.
-    let builder = builder().metas(3).meta_flag("--election-min", "4s").meta_flag("--election-max", "8s");
+    let builder = builder()
+        .metas(3)
+        .meta_flag("--election-min", "4s")
+        .meta_flag("--election-max", "8s");
     let mut case = Case::start(builder)?;
     case.write_many(2)?;
     let address = case.cluster.join_meta(4)?;
@@ -182,18 +211,26 @@ fn changes_of_the_membership_are_completed_or_taken_back() -> Result<()> {
     case.cluster.arm("meta-4", "heir-asked")?;
     wait::until("it is asked to lead", || {
         case.cluster.node("meta-4").ended().is_some()
-            || case.cluster.dfsctl(&["meta", "transfer-leader", "meta-4"]).is_err()
+            || case
+                .cluster
+                .dfsctl(&["meta", "transfer-leader", "meta-4"])
+                .is_err()
     })?;
     case.cluster.await_crash("meta-4", "heir-asked")?;
     case.write_many(2)?;
     // The node dies after it was removed, but before it records this. It must notice it again after the restart.
     case.cluster.arm("meta-4", "removal-heard")?;
     wait::until("it can be removed", || {
-        case.cluster.dfsctl(&["meta", "remove", "meta-4"]).is_ok_and(|output| output.code == 0)
+        case.cluster
+            .dfsctl(&["meta", "remove", "meta-4"])
+            .is_ok_and(|output| output.code == 0)
     })?;
     case.cluster.await_crash("meta-4", "removal-heard")?;
     let ended = case.cluster.node("meta-4").wait_exit()?;
     let log = fs::read_to_string(case.cluster.log("meta-4"))?;
-    ensure!(!ended.success() && log.contains("was removed from its cluster"), "{ended}: {log}");
+    ensure!(
+        !ended.success() && log.contains("was removed from its cluster"),
+        "{ended}: {log}"
+    );
     case.finish()
 }

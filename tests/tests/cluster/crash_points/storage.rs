@@ -10,9 +10,11 @@ use super::{Case, back_in_any_order, builder};
 #[test]
 fn a_chunk_is_stored_whole_or_not_at_all() -> Result<()> {
     let mut case = Case::start(builder())?;
-    for (node, point) in
-        [("storage-1", "chunk-written"), ("storage-2", "chunk-synced"), ("storage-3", "chunk-renamed:2")]
-    {
+    for (node, point) in [
+        ("storage-1", "chunk-written"),
+        ("storage-2", "chunk-synced"),
+        ("storage-3", "chunk-renamed:2"),
+    ] {
         case.crash_while_writing(node, point)?;
     }
     case.finish()
@@ -20,7 +22,10 @@ fn a_chunk_is_stored_whole_or_not_at_all() -> Result<()> {
 
 #[test]
 fn an_upload_that_lost_its_primary_is_stored_anew_and_the_old_copies_go() -> Result<()> {
-    let armed = [("storage-1", "primary-stored"), ("storage-2", "quorum-stored")];
+    let armed = [
+        ("storage-1", "primary-stored"),
+        ("storage-2", "quorum-stored"),
+    ];
     let mut cluster = builder().describe()?;
     // Set before the first start, because a node that was away does not become a primary for a while.
     for (node, point) in armed {
@@ -42,7 +47,9 @@ fn a_replica_that_dies_before_its_answer_costs_nothing() -> Result<()> {
 #[test]
 fn a_late_copy_that_its_primary_cannot_report_counts_all_the_same() -> Result<()> {
     // The third node must count as slow, not as dead.
-    let builder = builder().meta_flag("--suspect", "60s").meta_flag("--dead", "120s");
+    let builder = builder()
+        .meta_flag("--suspect", "60s")
+        .meta_flag("--dead", "120s");
     let mut case = Case::start(builder)?;
     let armed = ["storage-1", "storage-2"];
     for node in armed {
@@ -54,7 +61,11 @@ fn a_late_copy_that_its_primary_cannot_report_counts_all_the_same() -> Result<()
     for attempt in 2..=20 {
         let limit = Duration::from_millis(500) * attempt;
         case.write_beside_a_slow_node("storage-3", limit, armed)?;
-        let ended = || armed.into_iter().find(|node| case.cluster.node(node).ended().is_some());
+        let ended = || {
+            armed
+                .into_iter()
+                .find(|node| case.cluster.node(node).ended().is_some())
+        };
         died = wait::some_within("a primary has a late copy", limit, ended).ok();
         if died.is_some() {
             break;
@@ -99,7 +110,9 @@ fn what_was_removed_is_deleted_in_the_end_whoever_dies_on_the_way() -> Result<()
 fn a_node_that_dies_while_it_stamps_its_disks_is_one_node() -> Result<()> {
     let mut cluster = builder().describe()?;
     let dir = cluster.data_dir("storage-1");
-    let disks = ["d1", "d2"].map(|disk| dir.join(disk).display().to_string()).join(",");
+    let disks = ["d1", "d2"]
+        .map(|disk| dir.join(disk).display().to_string())
+        .join(",");
     for node in ["meta-1", "storage-2", "storage-3"] {
         cluster.start(node)?;
     }

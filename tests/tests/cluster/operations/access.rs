@@ -23,7 +23,9 @@ fn bits_decide_for_everybody_but_root() -> Result<()> {
     ] {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         for (test, allowed) in [("-r", readable), ("-w", writable), ("-x", executable)] {
-            let told = as_stranger(&format!("test {test} \"$1\""), &path)?.status.success();
+            let told = as_stranger(&format!("test {test} \"$1\""), &path)?
+                .status
+                .success();
             ensure!(told == allowed, "{test} with {mode:o}: {told}");
         }
     }

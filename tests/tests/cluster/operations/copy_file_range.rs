@@ -17,7 +17,8 @@ use super::{content, file, mounted, open, refused};
 #[test]
 fn what_cannot_be_copied() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (from, to) = (mount.join("from"), mount.join("to"));
+    let from = mount.join("from");
+    let to = mount.join("to");
     file(&from, &files::noise(1, 100_000))?;
     file(&to, b"old")?;
     let source = open(&from, OFlags::RDONLY)?;
@@ -32,13 +33,28 @@ fn what_cannot_be_copied() -> Result<()> {
     ensure!(content(&target)? == b"old");
     // A range beyond the end of the file is cut off.
     ensure!(copy(&source, &target, 99_990, 100)? == 10);
-    refused(Errno::BADF, copy(&source, &open(&to, OFlags::RDONLY)?, 0, 10))?;
-    refused(Errno::BADF, copy(&open(&from, OFlags::WRONLY)?, &target, 0, 10))?;
-    refused(Errno::BADF, copy(&source, &open(&to, OFlags::WRONLY | OFlags::APPEND)?, 0, 10))?;
-    refused(Errno::ISDIR, copy(&open(mount.path(), OFlags::RDONLY)?, &target, 0, 10))?;
+    refused(
+        Errno::BADF,
+        copy(&source, &open(&to, OFlags::RDONLY)?, 0, 10),
+    )?;
+    refused(
+        Errno::BADF,
+        copy(&open(&from, OFlags::WRONLY)?, &target, 0, 10),
+    )?;
+    refused(
+        Errno::BADF,
+        copy(&source, &open(&to, OFlags::WRONLY | OFlags::APPEND)?, 0, 10),
+    )?;
+    refused(
+        Errno::ISDIR,
+        copy(&open(mount.path(), OFlags::RDONLY)?, &target, 0, 10),
+    )?;
     // Overlapping ranges of the same file.
     let both = open(&from, OFlags::RDWR)?;
-    refused(Errno::INVAL, copy_file_range(&both, Some(&mut 0), &both, Some(&mut 10), 100))?;
+    refused(
+        Errno::INVAL,
+        copy_file_range(&both, Some(&mut 0), &both, Some(&mut 10), 100),
+    )?;
     cluster.finish([mount])
 }
 
@@ -52,8 +68,13 @@ fn within_one_file_and_over_its_end() -> Result<()> {
     let end = want.len() as u64;
     let mut copied = 0;
     while copied < 1000 {
-        copied +=
-            copy_file_range(&both, Some(&mut (copied as u64)), &both, Some(&mut (end + copied as u64)), 1000 - copied)?;
+        copied += copy_file_range(
+            &both,
+            Some(&mut (copied as u64)),
+            &both,
+            Some(&mut (end + copied as u64)),
+            1000 - copied,
+        )?;
     }
     want.extend_from_within(..1000);
     ensure!(content(&both)? == want, "before it is closed");

@@ -21,11 +21,19 @@ fn owner_mode_and_umask() -> Result<()> {
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     fs::set_permissions(&dir, Permissions::from_mode(0o777))?;
-    for (umask, mode) in [("022", 0o644), ("077", 0o600), ("000", 0o666), ("277", 0o400)] {
+    for (umask, mode) in [
+        ("022", 0o644),
+        ("077", 0o600),
+        ("000", 0o666),
+        ("277", 0o400),
+    ] {
         let output = as_stranger(&format!("umask {umask}; : > \"$1\"/{umask}"), &dir)?;
         ensure!(output.status.success(), "{output:?}");
         let attr = fs::metadata(dir.join(umask))?;
-        ensure!((attr.mode() & 0o7777, attr.uid(), attr.gid()) == (mode, STRANGER, STRANGER), "{umask}: {attr:?}");
+        ensure!(
+            (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (mode, STRANGER, STRANGER),
+            "{umask}: {attr:?}"
+        );
         ensure!((attr.len(), attr.nlink()) == (0, 1), "{umask}: {attr:?}");
     }
     // New files inherit the group of a directory with the set-group-id bit.
@@ -70,7 +78,10 @@ fn what_cannot_be_made() -> Result<()> {
     fs::create_dir(&gone)?;
     let handle = open(&gone, OFlags::RDONLY | OFlags::DIRECTORY)?;
     fs::remove_dir(&gone)?;
-    refused(Errno::NOENT, rustix::fs::openat(&handle, "f", NEW, Mode::RWXU))?;
+    refused(
+        Errno::NOENT,
+        rustix::fs::openat(&handle, "f", NEW, Mode::RWXU),
+    )?;
     cluster.finish([mount])
 }
 

@@ -17,9 +17,14 @@ fn a_mount_in_use_is_busy_and_goes_on() -> Result<()> {
     let path = mount.join("f");
     let mut open = File::create(&path)?;
     open.write_all(b"first ")?;
-    let output = std::process::Command::new("umount").arg(mount.path()).output()?;
+    let output = std::process::Command::new("umount")
+        .arg(mount.path())
+        .output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(!output.status.success() && said.contains("busy"), "{output:?}");
+    ensure!(
+        !output.status.success() && said.contains("busy"),
+        "{output:?}"
+    );
     open.write_all(b"second")?;
     files::close(open)?;
     ensure!(fs::read(&path)? == b"first second");
@@ -44,7 +49,10 @@ memory.close()";
         files::run("umount", &[&mount.path().display().to_string()])?;
         mount.process_mut().wait_exit()?;
         mount.start_again()?;
-        ensure!(fs::read(&path)?.iter().all(|byte| *byte == b'x'), "round {round}");
+        ensure!(
+            fs::read(&path)?.iter().all(|byte| *byte == b'x'),
+            "round {round}"
+        );
     }
     cluster.finish([mount])
 }
@@ -56,9 +64,17 @@ fn the_signal_to_end_leaves_what_is_mounted_there_by_now() -> Result<()> {
     let open = File::open(first.join("f"))?;
     files::run("umount", &["-l", &first.path().display().to_string()])?;
     let meta = cluster.meta_addresses();
-    let second = Mount::start(&meta, first.path(), "", cluster.scratch()?.join("second.log"))?;
+    let second = Mount::start(
+        &meta,
+        first.path(),
+        "",
+        cluster.scratch()?.join("second.log"),
+    )?;
     first.process_mut().stop()?;
-    ensure!(files::names(second.path())? == ["f"], "the second mount was taken away");
+    ensure!(
+        files::names(second.path())? == ["f"],
+        "the second mount was taken away"
+    );
     drop(open);
     cluster.finish([second])
 }
@@ -68,7 +84,10 @@ fn after_umount_nothing_is_left_but_what_was_published() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     mount.stop()?;
-    ensure!(files::names(mount.path())?.is_empty(), "the directory below the mount is empty again");
+    ensure!(
+        files::names(mount.path())?.is_empty(),
+        "the directory below the mount is empty again"
+    );
     mount.start_again()?;
     ensure!(files::names(mount.path())? == ["f"]);
     cluster.finish([mount])

@@ -59,14 +59,26 @@ fn what_is_refused() -> Result<()> {
     let path = mount.join("f");
     file(&path, b"content")?;
     let both = open(&path, OFlags::RDWR)?;
-    refused(Errno::INVAL, fallocate(&both, FallocateFlags::empty(), 0, 0))?;
-    refused(Errno::FBIG, fallocate(&both, FallocateFlags::empty(), i64::MAX as u64, 2))?;
+    refused(
+        Errno::INVAL,
+        fallocate(&both, FallocateFlags::empty(), 0, 0),
+    )?;
+    refused(
+        Errno::FBIG,
+        fallocate(&both, FallocateFlags::empty(), i64::MAX as u64, 2),
+    )?;
     for mode in [FallocateFlags::COLLAPSE_RANGE, FallocateFlags::INSERT_RANGE] {
         refused(Errno::OPNOTSUPP, fallocate(&both, mode, 0, 4096))?;
     }
     // The kernel requires that a hole is punched with the flag that keeps the size.
-    refused(Errno::OPNOTSUPP, fallocate(&both, FallocateFlags::PUNCH_HOLE, 0, 10))?;
-    refused(Errno::BADF, fallocate(open(&path, OFlags::RDONLY)?, FallocateFlags::empty(), 0, 10))?;
+    refused(
+        Errno::OPNOTSUPP,
+        fallocate(&both, FallocateFlags::PUNCH_HOLE, 0, 10),
+    )?;
+    refused(
+        Errno::BADF,
+        fallocate(open(&path, OFlags::RDONLY)?, FallocateFlags::empty(), 0, 10),
+    )?;
     ensure!(content(&both)? == b"content");
     cluster.finish([mount])
 }

@@ -29,7 +29,12 @@ fn closing_what_was_not_written_changes_nothing() -> Result<()> {
     let path = mount.join("f");
     file(&path, b"content")?;
     let before = fs::metadata(&path)?;
-    for flags in [OFlags::RDONLY, OFlags::WRONLY, OFlags::RDWR, OFlags::WRONLY | OFlags::APPEND] {
+    for flags in [
+        OFlags::RDONLY,
+        OFlags::WRONLY,
+        OFlags::RDWR,
+        OFlags::WRONLY | OFlags::APPEND,
+    ] {
         let handle = open(&path, flags)?;
         if flags != OFlags::RDONLY {
             rustix::io::pwrite(&handle, b"", 3)?;
@@ -51,7 +56,8 @@ fn two_writers_on_one_mount_share_what_they_write() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"........")?;
-    let (one, two) = (open(&path, OFlags::RDWR)?, open(&path, OFlags::RDWR)?);
+    let one = open(&path, OFlags::RDWR)?;
+    let two = open(&path, OFlags::RDWR)?;
     write_all(&one, b"ab", 0)?;
     write_all(&two, b"cd", 4)?;
     ensure!(super::content(&one)? == b"ab..cd..");

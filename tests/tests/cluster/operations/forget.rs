@@ -21,7 +21,12 @@ fn inodes_that_were_forgotten_are_the_same_again() -> Result<()> {
     for path in &paths {
         file(path, path.as_os_str().as_encoded_bytes())?;
     }
-    let inodes = || paths.iter().map(|path| Ok(fs::metadata(path)?.ino())).collect::<Result<Vec<_>>>();
+    let inodes = || {
+        paths
+            .iter()
+            .map(|path| Ok(fs::metadata(path)?.ino()))
+            .collect::<Result<Vec<_>>>()
+    };
     let before = inodes()?;
     for _ in 0..3 {
         forget()?;

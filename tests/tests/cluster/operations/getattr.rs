@@ -17,7 +17,13 @@ fn every_kind_is_told() -> Result<()> {
     file(&at("file"), &[1; 1025])?;
     symlink("some/target", at("link"))?;
     mknodat(rustix::fs::CWD, at("pipe"), FileType::Fifo, Mode::RUSR, 0)?;
-    mknodat(rustix::fs::CWD, at("device"), FileType::CharacterDevice, Mode::RUSR, rustix::fs::makedev(1, 3))?;
+    mknodat(
+        rustix::fs::CWD,
+        at("device"),
+        FileType::CharacterDevice,
+        Mode::RUSR,
+        rustix::fs::makedev(1, 3),
+    )?;
     for (name, kind, size, links) in [
         ("dir", FileType::Directory, None, 3),
         ("file", FileType::RegularFile, Some(1025), 1),
@@ -26,12 +32,24 @@ fn every_kind_is_told() -> Result<()> {
         ("device", FileType::CharacterDevice, Some(0), 1),
     ] {
         let attr = lstat(at(name))?;
-        ensure!(FileType::from_raw_mode(attr.st_mode) == kind, "{name}: {attr:?}");
-        ensure!(size.is_none_or(|size| attr.st_size == size), "{name}: {attr:?}");
+        ensure!(
+            FileType::from_raw_mode(attr.st_mode) == kind,
+            "{name}: {attr:?}"
+        );
+        ensure!(
+            size.is_none_or(|size| attr.st_size == size),
+            "{name}: {attr:?}"
+        );
         ensure!(attr.st_nlink == links, "{name}: {attr:?}");
-        ensure!(attr.st_dev == stat(mount.path())?.st_dev, "{name}: {attr:?}");
+        ensure!(
+            attr.st_dev == stat(mount.path())?.st_dev,
+            "{name}: {attr:?}"
+        );
         // Blocks are 512 bytes, regardless of the preferred I/O size.
-        ensure!(kind != FileType::RegularFile || attr.st_blocks * 512 >= 1025, "{name}: {attr:?}");
+        ensure!(
+            kind != FileType::RegularFile || attr.st_blocks * 512 >= 1025,
+            "{name}: {attr:?}"
+        );
         ensure!(
             attr.st_blksize > 0 && attr.st_mtime > 1_600_000_000 && attr.st_ctime >= attr.st_mtime,
             "{name}: {attr:?}"
@@ -51,9 +69,15 @@ fn the_size_follows_the_writer_on_its_mount_only() -> Result<()> {
     let writer = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     for size in [3 + CHUNK, 3 + 2 * CHUNK] {
         write_all(&writer, &vec![7; CHUNK], 0)?;
-        ensure!(fstat(&writer)?.st_size == i64::try_from(size)?, "by descriptor");
+        ensure!(
+            fstat(&writer)?.st_size == i64::try_from(size)?,
+            "by descriptor"
+        );
         ensure!(stat(&path)?.st_size == i64::try_from(size)?, "by name");
-        ensure!(stat(other.join("f"))?.st_size == 3, "elsewhere nothing is seen yet");
+        ensure!(
+            stat(other.join("f"))?.st_size == 3,
+            "elsewhere nothing is seen yet"
+        );
     }
     drop(writer);
     let size = i64::try_from(3 + 2 * CHUNK)?;
@@ -70,7 +94,10 @@ fn an_open_file_without_a_name_has_no_links() -> Result<()> {
     let inode = fstat(&reader)?.st_ino;
     fs::remove_file(&path)?;
     let attr = fstat(&reader)?;
-    ensure!((attr.st_nlink, attr.st_size, attr.st_ino) == (0, 7, inode), "{attr:?}");
+    ensure!(
+        (attr.st_nlink, attr.st_size, attr.st_ino) == (0, 7, inode),
+        "{attr:?}"
+    );
     // The link count of a file with two names decreases when one is removed.
     file(&path, b"again")?;
     fs::hard_link(&path, mount.join("g"))?;

@@ -44,23 +44,48 @@ fn the_holder_and_its_range_are_told() -> Result<()> {
             l_pid: 0,
         };
         // SAFETY: the descriptor is open, and F_GETLK reads and writes the structure that the pointer refers to.
-        let code = unsafe { libc::fcntl(std::os::fd::AsRawFd::as_raw_fd(&both), libc::F_GETLK, &raw mut lock) };
+        let code = unsafe {
+            libc::fcntl(
+                std::os::fd::AsRawFd::as_raw_fd(&both),
+                libc::F_GETLK,
+                &raw mut lock,
+            )
+        };
         ensure!(code == 0, "{}", std::io::Error::last_os_error());
         Ok(lock)
     };
     let found = ask(libc::F_WRLCK, 0, 0)?;
-    ensure!((i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_WRLCK, 100, 10), "{found:?}");
-    ensure!(u32::try_from(found.l_pid)? == holder.id(), "{found:?} of {}", holder.id());
+    ensure!(
+        (i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_WRLCK, 100, 10),
+        "{found:?}"
+    );
+    ensure!(
+        u32::try_from(found.l_pid)? == holder.id(),
+        "{found:?} of {}",
+        holder.id()
+    );
     let found = ask(libc::F_WRLCK, 240, 1)?;
-    ensure!((i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_RDLCK, 200, 50), "{found:?}");
+    ensure!(
+        (i32::from(found.l_type), found.l_start, found.l_len) == (libc::F_RDLCK, 200, 50),
+        "{found:?}"
+    );
     // Read locks do not conflict with each other, and the other ranges are not locked.
-    for (kind, start, length) in
-        [(libc::F_RDLCK, 200, 50), (libc::F_WRLCK, 0, 100), (libc::F_WRLCK, 250, 0), (libc::F_WRLCK, 110, 90)]
-    {
-        ensure!(i32::from(ask(kind, start, length)?.l_type) == libc::F_UNLCK, "{kind} at {start}");
+    for (kind, start, length) in [
+        (libc::F_RDLCK, 200, 50),
+        (libc::F_WRLCK, 0, 100),
+        (libc::F_WRLCK, 250, 0),
+        (libc::F_WRLCK, 110, 90),
+    ] {
+        ensure!(
+            i32::from(ask(kind, start, length)?.l_type) == libc::F_UNLCK,
+            "{kind} at {start}"
+        );
     }
     drop(holder.stdin.take());
     ensure!(holder.wait()?.success());
-    ensure!(i32::from(ask(libc::F_WRLCK, 0, 0)?.l_type) == libc::F_UNLCK, "free when the holder has ended");
+    ensure!(
+        i32::from(ask(libc::F_WRLCK, 0, 0)?.l_type) == libc::F_UNLCK,
+        "free when the holder has ended"
+    );
     cluster.finish([mount])
 }

@@ -32,21 +32,31 @@ fn sizes_and_buffers() -> Result<()> {
     refused(Errno::NODATA, get("user.b", 100))?;
     refused(Errno::OPNOTSUPP, get("nowhere.a", 100))?;
     refused(Errno::RANGE, get(&format!("user.{}", "n".repeat(251)), 100))?;
-    refused(Errno::NOENT, getxattr(mount.join("missing"), "user.a", &mut [0_u8; 8][..]))?;
+    refused(
+        Errno::NOENT,
+        getxattr(mount.join("missing"), "user.a", &mut [0_u8; 8][..]),
+    )?;
     cluster.finish([mount])
 }
 
 #[test]
 fn of_directories_links_and_to_strangers() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (dir, link) = (mount.join("d"), mount.join("l"));
+    let dir = mount.join("d");
+    let link = mount.join("l");
     fs::create_dir(&dir)?;
     std::os::unix::fs::symlink("d", &link)?;
     setxattr(&dir, "user.a", b"of the directory", XattrFlags::empty())?;
     let mut value = [0_u8; 100];
-    ensure!(getxattr(&link, "user.a", &mut value[..])? == 16, "through the link");
+    ensure!(
+        getxattr(&link, "user.a", &mut value[..])? == 16,
+        "through the link"
+    );
     // The kernel does not allow `user` attributes on symbolic links themselves.
-    ensure!(matches!(lgetxattr(&link, "user.a", &mut value[..]), Err(Errno::PERM | Errno::NODATA)));
+    ensure!(matches!(
+        lgetxattr(&link, "user.a", &mut value[..]),
+        Err(Errno::PERM | Errno::NODATA)
+    ));
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     let script = "python3 -c 'import os, sys; os.getxattr(sys.argv[1], \"user.a\")' \"$1\"";
     stranger_refused("Permission denied", script, &dir)?;

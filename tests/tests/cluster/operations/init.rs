@@ -14,20 +14,30 @@ fn rights_are_checked_by_the_kernel_and_requests_are_large() -> Result<()> {
     for (at, is_read_only) in [(&mount, false), (&read_only, true)] {
         let table = fs::read_to_string("/proc/self/mountinfo")?;
         let path = at.path().to_str().context("a path in UTF-8")?;
-        let line = table.lines().find(|line| line.split(' ').nth(4) == Some(path)).context("it is mounted")?;
+        let line = table
+            .lines()
+            .find(|line| line.split(' ').nth(4) == Some(path))
+            .context("it is mounted")?;
         let (place, file_system) = line.split_once(" - ").context("the two halves of a line")?;
         let fields: Vec<_> = file_system.split(' ').collect();
         ensure!(fields[0] == "fuse.dfs", "{line}");
         for option in ["default_permissions", "allow_other"] {
-            ensure!(fields[2].split(',').any(|found| found == option), "{option}: {line}");
+            ensure!(
+                fields[2].split(',').any(|found| found == option),
+                "{option}: {line}"
+            );
         }
         let options = place.split(' ').nth(5).context("options")?;
-        ensure!(options.split(',').any(|option| option == "ro") == is_read_only, "{line}");
+        ensure!(
+            options.split(',').any(|option| option == "ro") == is_read_only,
+            "{line}"
+        );
         // The read-ahead is larger than the kernel's default of 128 KiB.
         let device = place.split(' ').nth(2).context("a device")?;
         let set = format!("/sys/class/bdi/{device}/read_ahead_kb");
         wait::until("more is read ahead", || {
-            fs::read_to_string(&set).is_ok_and(|text| text.trim().parse::<u64>().is_ok_and(|kib| kib >= 1024))
+            fs::read_to_string(&set)
+                .is_ok_and(|text| text.trim().parse::<u64>().is_ok_and(|kib| kib >= 1024))
         })?;
     }
     cluster.finish([mount, read_only])

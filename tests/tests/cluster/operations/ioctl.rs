@@ -11,14 +11,18 @@ use super::{file, mounted, open, refused};
 #[test]
 fn what_is_not_offered_is_refused_and_not_pretended() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (from, to) = (mount.join("from"), mount.join("to"));
+    let from = mount.join("from");
+    let to = mount.join("to");
     let want = files::noise(1, 200_000);
     file(&from, &want)?;
     let source = open(&from, OFlags::RDONLY)?;
     refused(Errno::NOTTY, rustix::fs::ioctl_getflags(&source))?;
     let target = open(&to, OFlags::CREATE | OFlags::WRONLY)?;
     let outcome = rustix::fs::ioctl_ficlone(&target, &source);
-    ensure!(matches!(outcome, Err(Errno::OPNOTSUPP | Errno::NOTTY)), "{outcome:?}");
+    ensure!(
+        matches!(outcome, Err(Errno::OPNOTSUPP | Errno::NOTTY)),
+        "{outcome:?}"
+    );
     drop(target);
     // cp(1) tries an ioctl first.
     files::sh("cp --reflink=auto \"$1\" \"$2\"", &[&from, &to])?;

@@ -14,7 +14,8 @@ use super::{file, mounted, open, refused, stranger_refused, when_told, write_all
 fn what_cannot_be_linked() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
-    let (f, d) = (mount.join("f"), mount.join("d"));
+    let f = mount.join("f");
+    let d = mount.join("d");
     file(&f, b"x")?;
     fs::create_dir(&d)?;
     for taken in [&f, &d] {
@@ -37,7 +38,8 @@ fn what_cannot_be_linked() -> Result<()> {
 #[test]
 fn a_name_more_changes_the_count_and_the_change_time() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (f, g) = (mount.join("f"), mount.join("g"));
+    let f = mount.join("f");
+    let g = mount.join("g");
     file(&f, b"x")?;
     let before = stat(&f)?;
     link(&f, &g)?;
@@ -48,9 +50,17 @@ fn a_name_more_changes_the_count_and_the_change_time() -> Result<()> {
     // Linking a symbolic link gives another name to the link itself.
     symlink("f", mount.join("l"))?;
     link(mount.join("l"), mount.join("m"))?;
-    ensure!(fs::read_link(mount.join("m"))?.as_os_str() == "f" && lstat(mount.join("l"))?.st_nlink == 2);
+    ensure!(
+        fs::read_link(mount.join("m"))?.as_os_str() == "f" && lstat(mount.join("l"))?.st_nlink == 2
+    );
     // With this flag, its target gets the name.
-    linkat(CWD, mount.join("l"), CWD, mount.join("n"), AtFlags::SYMLINK_FOLLOW)?;
+    linkat(
+        CWD,
+        mount.join("l"),
+        CWD,
+        mount.join("n"),
+        AtFlags::SYMLINK_FOLLOW,
+    )?;
     ensure!(stat(mount.join("n"))?.st_ino == after.st_ino && stat(&f)?.st_nlink == 3);
     cluster.finish([mount])
 }
@@ -59,7 +69,8 @@ fn a_name_more_changes_the_count_and_the_change_time() -> Result<()> {
 fn a_published_file_that_is_being_written_gets_a_second_name() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
-    let (f, g) = (mount.join("f"), mount.join("g"));
+    let f = mount.join("f");
+    let g = mount.join("g");
     file(&f, b"old")?;
     let reading = when_told("cat \"$@\"", &[&f, &g, &other.join("g")])?;
     let writer = open(&f, OFlags::RDWR)?;
@@ -76,7 +87,8 @@ fn a_published_file_that_is_being_written_gets_a_second_name() -> Result<()> {
 #[test]
 fn a_new_file_gets_a_second_name_before_it_is_closed() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (f, g) = (mount.join("f"), mount.join("g"));
+    let f = mount.join("f");
+    let g = mount.join("g");
     let writer = open(&f, OFlags::CREATE | OFlags::RDWR)?;
     write_all(&writer, b"new", 0)?;
     link(&f, &g)?;

@@ -34,11 +34,20 @@ fn all_names_and_no_others() -> Result<()> {
     }
     ensure!(list()? == want);
     refused(Errno::RANGE, listxattr(&path, &mut [0_u8; 20][..]))?;
-    refused(Errno::NOENT, listxattr(mount.join("missing"), &mut [0_u8; 20][..]))?;
+    refused(
+        Errno::NOENT,
+        listxattr(mount.join("missing"), &mut [0_u8; 20][..]),
+    )?;
     // Only root sees the attributes of the `trusted` namespace.
-    let told = as_stranger("python3 -c 'import os, sys; print(*os.listxattr(sys.argv[1]))' \"$1\"", &path)?;
+    let told = as_stranger(
+        "python3 -c 'import os, sys; print(*os.listxattr(sys.argv[1]))' \"$1\"",
+        &path,
+    )?;
     let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    ensure!(told.contains("user.07") && !told.contains("trusted.c"), "{told}");
+    ensure!(
+        told.contains("user.07") && !told.contains("trusted.c"),
+        "{told}"
+    );
     for name in want.drain(1..) {
         removexattr(&path, &name)?;
     }

@@ -29,7 +29,11 @@ fn dots_lead_here_and_up() -> Result<()> {
     let (cluster, mount) = mounted()?;
     fs::create_dir_all(mount.join("a/b"))?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
-    ensure!(inode("a/.")? == inode("a")? && inode("a/b/..")? == inode("a")? && inode("a/..")? == inode("")?);
+    ensure!(
+        inode("a/.")? == inode("a")?
+            && inode("a/b/..")? == inode("a")?
+            && inode("a/..")? == inode("")?
+    );
     fs::rename(mount.join("a/b"), mount.join("c"))?;
     ensure!(inode("c/..")? == inode("")?, "after a move as well");
     cluster.finish([mount])
@@ -40,10 +44,13 @@ fn a_name_that_was_missing_is_found_once_it_is_there() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     for (maker, seeker) in [(&mount, &mount), (&other, &mount), (&mount, &other)] {
-        let (made, sought) = (maker.join("f"), seeker.join("f"));
+        let made = maker.join("f");
+        let sought = seeker.join("f");
         refused(Errno::NOENT, stat(&sought))?;
         file(&made, b"x")?;
-        wait::within("the name is found", wait::SEEN_WITHIN, || stat(&sought).is_ok())?;
+        wait::within("the name is found", wait::SEEN_WITHIN, || {
+            stat(&sought).is_ok()
+        })?;
         fs::remove_file(&made)?;
         wait::within("the name is gone", wait::SEEN_WITHIN, || {
             stat(&sought).is_err_and(|error| error == Errno::NOENT)
@@ -59,9 +66,18 @@ fn a_name_that_now_means_another_file_leads_to_that() -> Result<()> {
     file(&mount.join("a"), b"a")?;
     file(&mount.join("b"), b"b")?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
-    let (a, b) = (inode("a")?, inode("b")?);
-    renameat_with(CWD, other.join("a"), CWD, other.join("b"), RenameFlags::EXCHANGE)?;
-    wait::within("the names are exchanged", wait::SEEN_WITHIN, || (inode("a"), inode("b")) == (Ok(b), Ok(a)))?;
+    let a = inode("a")?;
+    let b = inode("b")?;
+    renameat_with(
+        CWD,
+        other.join("a"),
+        CWD,
+        other.join("b"),
+        RenameFlags::EXCHANGE,
+    )?;
+    wait::within("the names are exchanged", wait::SEEN_WITHIN, || {
+        (inode("a"), inode("b")) == (Ok(b), Ok(a))
+    })?;
     ensure!(fs::read(mount.join("a"))? == b"b");
     cluster.finish([mount, other])
 }

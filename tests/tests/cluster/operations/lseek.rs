@@ -39,7 +39,8 @@ fn from_the_start_from_here_and_from_the_end() -> Result<()> {
 fn data_and_holes_before_and_after_the_close() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     let path = mount.join("f");
-    let (chunk, size) = (CHUNK as u64, 6 * CHUNK as u64 + 100);
+    let chunk = CHUNK as u64;
+    let size = 6 * CHUNK as u64 + 100;
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;
     write_all(&writer, &files::noise(1, CHUNK), 2 * chunk)?;
     ftruncate(&writer, size)?;
@@ -60,8 +61,19 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
     // A file without holes has a hole at its end. An empty file has neither data nor a hole.
     file(&mount.join("full"), b"data")?;
     let full = open(&mount.join("full"), OFlags::RDONLY)?;
-    ensure!((seek(&full, SeekFrom::Data(1))?, seek(&full, SeekFrom::Hole(1))?) == (1, 4));
+    ensure!(
+        (
+            seek(&full, SeekFrom::Data(1))?,
+            seek(&full, SeekFrom::Hole(1))?
+        ) == (1, 4)
+    );
     file(&mount.join("empty"), b"")?;
-    refused(Errno::NXIO, seek(open(&mount.join("empty"), OFlags::RDONLY)?, SeekFrom::Hole(0)))?;
+    refused(
+        Errno::NXIO,
+        seek(
+            open(&mount.join("empty"), OFlags::RDONLY)?,
+            SeekFrom::Hole(0),
+        ),
+    )?;
     cluster.finish([mount])
 }

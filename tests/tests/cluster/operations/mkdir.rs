@@ -24,7 +24,10 @@ fn what_cannot_be_made() -> Result<()> {
     }
     refused(Errno::NOENT, mkdir(mount.join("missing/d"), Mode::RWXU))?;
     refused(Errno::NOTDIR, mkdir(mount.join("f/d"), Mode::RWXU))?;
-    refused(Errno::NAMETOOLONG, mkdir(mount.join("n".repeat(256)), Mode::RWXU))?;
+    refused(
+        Errno::NAMETOOLONG,
+        mkdir(mount.join("n".repeat(256)), Mode::RWXU),
+    )?;
     stranger_refused("Permission denied", "mkdir \"$1\"/s", mount.path())?;
     let gone = open(&mount.join("d"), OFlags::RDONLY)?;
     fs::remove_dir(mount.join("d"))?;
@@ -40,10 +43,17 @@ fn mode_owner_group_and_what_changes_above() -> Result<()> {
     chown(&top, None, Some(99))?;
     fs::set_permissions(&top, Permissions::from_mode(0o2777))?;
     let before = stat(&top)?;
-    ensure!(as_stranger("umask 027; mkdir \"$1\"/d", &top)?.status.success());
+    ensure!(
+        as_stranger("umask 027; mkdir \"$1\"/d", &top)?
+            .status
+            .success()
+    );
     let attr = fs::metadata(top.join("d"))?;
     // A new directory inherits the set-group-id bit and the group.
-    ensure!((attr.mode() & 0o7777, attr.uid(), attr.gid()) == (0o2750, STRANGER, 99), "{attr:?}");
+    ensure!(
+        (attr.mode() & 0o7777, attr.uid(), attr.gid()) == (0o2750, STRANGER, 99),
+        "{attr:?}"
+    );
     ensure!((attr.nlink(), attr.is_dir()) == (2, true), "{attr:?}");
     let after = stat(&top)?;
     ensure!(after.st_nlink == before.st_nlink + 1);
@@ -64,10 +74,22 @@ fn of_many_who_make_one_directory_one_succeeds() -> Result<()> {
                 .map(|path| scope.spawn(move || mkdir(path, Mode::RWXU)))
                 .into_iter()
                 .collect();
-            threads.into_iter().map(|thread| thread.join().expect("no panic")).collect::<Vec<_>>()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("no panic"))
+                .collect::<Vec<_>>()
         });
-        ensure!(made.iter().filter(|outcome| outcome.is_ok()).count() == 1, "{made:?}");
-        ensure!(made.iter().filter(|outcome| **outcome == Err(Errno::EXIST)).count() == 3, "{made:?}");
+        ensure!(
+            made.iter().filter(|outcome| outcome.is_ok()).count() == 1,
+            "{made:?}"
+        );
+        ensure!(
+            made.iter()
+                .filter(|outcome| **outcome == Err(Errno::EXIST))
+                .count()
+                == 3,
+            "{made:?}"
+        );
     }
     cluster.finish([mount, other])
 }

@@ -21,13 +21,17 @@ use super::{file, mounted, open, refused};
 #[test]
 fn pipes_and_sockets_carry_bytes() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
-    let (pipe, socket) = (mount.join("pipe"), mount.join("socket"));
+    let pipe = mount.join("pipe");
+    let socket = mount.join("socket");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
     let reader = {
         let pipe = pipe.clone();
         thread::spawn(move || fs::read(pipe))
     };
-    File::options().write(true).open(&pipe)?.write_all(b"through the pipe")?;
+    File::options()
+        .write(true)
+        .open(&pipe)?
+        .write_all(b"through the pipe")?;
     ensure!(reader.join().expect("no panic")? == b"through the pipe");
     let listener = UnixListener::bind(&socket)?;
     ensure!(fs::symlink_metadata(&socket)?.file_type().is_socket());
@@ -38,7 +42,10 @@ fn pipes_and_sockets_carry_bytes() -> Result<()> {
     drop(listener);
     mount.remount()?;
     ensure!(fs::symlink_metadata(&pipe)?.file_type().is_fifo());
-    ensure!(UnixStream::connect(&socket).is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused));
+    ensure!(
+        UnixStream::connect(&socket)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    );
     cluster.finish([mount])
 }
 
@@ -52,7 +59,10 @@ fn devices_and_plain_files() -> Result<()> {
     ] {
         mknodat(CWD, mount.join(name), kind, Mode::RUSR | Mode::WUSR, device)?;
         let attr = lstat(mount.join(name))?;
-        ensure!((FileType::from_raw_mode(attr.st_mode), attr.st_rdev) == (kind, device), "{name}: {attr:?}");
+        ensure!(
+            (FileType::from_raw_mode(attr.st_mode), attr.st_rdev) == (kind, device),
+            "{name}: {attr:?}"
+        );
         ensure!(attr.st_mode & 0o7777 == 0o600, "{name}: {attr:?}");
     }
     refused(Errno::ACCESS, open(&mount.join("null"), OFlags::WRONLY))?; // the mount is nodev

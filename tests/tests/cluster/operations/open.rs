@@ -37,7 +37,8 @@ fn what_cannot_be_opened() -> Result<()> {
         ("pipe", OFlags::WRONLY | OFlags::NONBLOCK, Errno::NXIO),
         ("socket", OFlags::RDONLY, Errno::NXIO),
     ] {
-        refused(errno, open(&mount.join(name), flags)).map_err(|error| error.context(format!("{name} {flags:?}")))?;
+        refused(errno, open(&mount.join(name), flags))
+            .map_err(|error| error.context(format!("{name} {flags:?}")))?;
     }
     fs::set_permissions(mount.join("f"), Permissions::from_mode(0o640))?;
     stranger_refused("Permission denied", "cat \"$1\"", &mount.join("f"))?;
@@ -50,8 +51,9 @@ fn a_descriptor_does_what_it_was_opened_for() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"content")?;
-    let (reader, writer, place) =
-        (open(&path, OFlags::RDONLY)?, open(&path, OFlags::WRONLY)?, open(&path, OFlags::PATH)?);
+    let reader = open(&path, OFlags::RDONLY)?;
+    let writer = open(&path, OFlags::WRONLY)?;
+    let place = open(&path, OFlags::PATH)?;
     let mut room = [0_u8; 4];
     refused(Errno::BADF, rustix::io::pwrite(&reader, b"x", 0))?;
     refused(Errno::BADF, rustix::io::pread(&writer, &mut room[..], 0))?;
@@ -73,7 +75,10 @@ fn truncating_empties_at_once_on_this_mount_and_at_close_elsewhere() -> Result<(
     write_all(&writer, b"new", 0)?;
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"new");
-    ensure!(content(&reader)? == b"old content", "who had it open keeps the version");
+    ensure!(
+        content(&reader)? == b"old content",
+        "who had it open keeps the version"
+    );
     // Truncated by open and closed without a write.
     drop(open(&path, OFlags::WRONLY | OFlags::TRUNC)?);
     ensure!(fs::read(&path)?.is_empty() && fs::read(other.join("f"))?.is_empty());
@@ -91,7 +96,11 @@ fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()>
     write_all(&writer, b" more", 0)?;
     for (tar, want) in backups {
         let tar = tar.wait_with_output()?;
-        ensure!(tar.status.success() && tar.stderr.is_empty(), "{}", String::from_utf8_lossy(&tar.stderr));
+        ensure!(
+            tar.status.success() && tar.stderr.is_empty(),
+            "{}",
+            String::from_utf8_lossy(&tar.stderr)
+        );
         // The content follows the header and is filled up with zeros.
         let content = String::from_utf8_lossy(&tar.stdout[512..1024]);
         ensure!(content.trim_end_matches('\0') == want, "{content:?}");
@@ -120,7 +129,8 @@ fn who_opens_again_what_it_is_writing_reads_that() -> Result<()> {
 #[test]
 fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (program, script) = (mount.join("sleep"), mount.join("script"));
+    let program = mount.join("sleep");
+    let script = mount.join("script");
     fs::copy("/bin/sleep", &program)?;
     let mut child = Command::new(&program).arg("60").spawn()?;
     refused(Errno::TXTBSY, open(&program, OFlags::WRONLY))?;
@@ -128,7 +138,10 @@ fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     child.wait()?;
     drop(open(&program, OFlags::WRONLY)?);
     file(&script, b"#!/bin/sh\necho from the mount\n")?;
-    ensure!(Command::new(&script).output().is_err(), "without x it is no program");
+    ensure!(
+        Command::new(&script).output().is_err(),
+        "without x it is no program"
+    );
     fs::set_permissions(&script, Permissions::from_mode(0o755))?;
     ensure!(Command::new(&script).output()?.stdout == b"from the mount\n");
     cluster.finish([mount])

@@ -49,7 +49,10 @@ fn an_open_directory_is_followed_when_it_moves_and_is_empty_when_it_is_gone() ->
     refused(Errno::STALE, fstat(&handle))?;
     // Linux 7.3 answers this itself, as for a local directory. Linux 6.18 first asks for the directory's attributes.
     let opened = openat(&handle, "f", OFlags::RDONLY, Mode::empty());
-    ensure!(matches!(opened, Err(Errno::NOENT | Errno::STALE)), "{opened:?}");
+    ensure!(
+        matches!(opened, Err(Errno::NOENT | Errno::STALE)),
+        "{opened:?}"
+    );
     ensure!(names(&handle).unwrap_or_default().is_empty());
     cluster.finish([mount])
 }

@@ -25,15 +25,23 @@ fn at_the_end_over_it_and_far_behind_it() -> Result<()> {
         ensure!(pread(&handle, &mut room[..], end + 1)? == 0);
         ensure!(pread(&handle, &mut room[..], i64::MAX as u64 - 200)? == 0);
         ensure!(pread(&handle, &mut room[..0], 0)? == 0);
-        ensure!(pread(&handle, &mut room[..], end - 50)? == 50 && room[..50] == want[want.len() - 50..]);
+        ensure!(
+            pread(&handle, &mut room[..], end - 50)? == 50 && room[..50] == want[want.len() - 50..]
+        );
         // The buffer behind the bytes that were read is unchanged.
         ensure!(room[50..] == [0xEE; 150]);
         // Across a chunk boundary.
         ensure!(
-            pread(&handle, &mut room[..], CHUNK as u64 - 100)? == 200 && room[..] == want[CHUNK - 100..CHUNK + 100]
+            pread(&handle, &mut room[..], CHUNK as u64 - 100)? == 200
+                && room[..] == want[CHUNK - 100..CHUNK + 100]
         );
-        let (mut one, mut two) = ([0_u8; 3], [0_u8; 5]);
-        let count = preadv(&handle, &mut [IoSliceMut::new(&mut one), IoSliceMut::new(&mut two)], 7)?;
+        let mut one = [0_u8; 3];
+        let mut two = [0_u8; 5];
+        let count = preadv(
+            &handle,
+            &mut [IoSliceMut::new(&mut one), IoSliceMut::new(&mut two)],
+            7,
+        )?;
         ensure!(count == 8 && one == want[7..10] && two == want[10..15]);
     }
     cluster.finish([mount])
@@ -45,9 +53,18 @@ fn what_cannot_be_read() -> Result<()> {
     let path = mount.join("f");
     file(&path, b"x")?;
     let mut room = [0_u8; 8];
-    refused(Errno::BADF, pread(open(&path, OFlags::WRONLY)?, &mut room[..], 0))?;
-    refused(Errno::ISDIR, pread(open(mount.path(), OFlags::RDONLY)?, &mut room[..], 0))?;
-    refused(Errno::INVAL, pread(open(&path, OFlags::RDONLY)?, &mut room[..], 1 << 63))?;
+    refused(
+        Errno::BADF,
+        pread(open(&path, OFlags::WRONLY)?, &mut room[..], 0),
+    )?;
+    refused(
+        Errno::ISDIR,
+        pread(open(mount.path(), OFlags::RDONLY)?, &mut room[..], 0),
+    )?;
+    refused(
+        Errno::INVAL,
+        pread(open(&path, OFlags::RDONLY)?, &mut room[..], 1 << 63),
+    )?;
     cluster.finish([mount])
 }
 
@@ -64,9 +81,15 @@ fn who_reads_while_another_handle_writes_or_cuts() -> Result<()> {
     ftruncate(&both, 6)?;
     ensure!(at(&both)? == b"012AB5");
     ftruncate(&both, 8)?;
-    ensure!(at(&both)? == b"012AB5\0\0", "what was cut off does not come back");
+    ensure!(
+        at(&both)? == b"012AB5\0\0",
+        "what was cut off does not come back"
+    );
     drop(both);
-    ensure!(at(&reader)? == b"0123456789", "who had it open for reading keeps its version");
+    ensure!(
+        at(&reader)? == b"0123456789",
+        "who had it open for reading keeps its version"
+    );
     ensure!(at(&open(&path, OFlags::RDONLY)?)? == b"012AB5\0\0");
     cluster.finish([mount])
 }

@@ -13,7 +13,11 @@ fn entries(handle: &std::os::fd::OwnedFd) -> Result<BTreeMap<String, (FileType, 
     for entry in Dir::new(rustix::io::dup(handle)?)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        ensure!(all.insert(name.clone(), (entry.file_type(), entry.ino())).is_none(), "{name} twice");
+        ensure!(
+            all.insert(name.clone(), (entry.file_type(), entry.ino()))
+                .is_none(),
+            "{name} twice"
+        );
     }
     Ok(all)
 }
@@ -25,18 +29,38 @@ fn each_entry_has_its_kind_and_inode() -> Result<()> {
     fs::create_dir_all(dir.join("directory"))?;
     file(&dir.join("file"), b"x")?;
     symlink("nowhere", dir.join("link"))?;
-    for (name, kind) in [("pipe", FileType::Fifo), ("socket", FileType::Socket), ("device", FileType::CharacterDevice)]
-    {
+    for (name, kind) in [
+        ("pipe", FileType::Fifo),
+        ("socket", FileType::Socket),
+        ("device", FileType::CharacterDevice),
+    ] {
         mknodat(CWD, dir.join(name), kind, Mode::RUSR, 0)?;
     }
     // A file that is being written is listed on its own mount.
     let writer = open(&dir.join("unpublished"), OFlags::CREATE | OFlags::WRONLY)?;
     let found = entries(&open(&dir, OFlags::RDONLY)?)?;
     let names: Vec<_> = found.keys().map(String::as_str).collect();
-    ensure!(names == [".", "..", "device", "directory", "file", "link", "pipe", "socket", "unpublished"], "{names:?}");
+    ensure!(
+        names
+            == [
+                ".",
+                "..",
+                "device",
+                "directory",
+                "file",
+                "link",
+                "pipe",
+                "socket",
+                "unpublished"
+            ],
+        "{names:?}"
+    );
     for (name, (kind, inode)) in &found {
         let attr = lstat(dir.join(name))?;
-        ensure!((FileType::from_raw_mode(attr.st_mode), attr.st_ino) == (*kind, *inode), "{name}");
+        ensure!(
+            (FileType::from_raw_mode(attr.st_mode), attr.st_ino) == (*kind, *inode),
+            "{name}"
+        );
     }
     ensure!(found[".."].1 == stat(mount.path())?.st_ino);
     drop(writer);
@@ -72,11 +96,18 @@ fn a_place_that_was_remembered_is_found_again_although_entries_went() -> Result<
     let mut places = Vec::new();
     while let Some(entry) = listing.read() {
         let entry = entry?;
-        places.push((entry.file_name().to_string_lossy().into_owned(), entry.offset()));
+        places.push((
+            entry.file_name().to_string_lossy().into_owned(),
+            entry.offset(),
+        ));
     }
     ensure!(places.len() == 502);
     // Remove half of the entries listed so far. The positions of the others must stay valid.
-    for (name, _) in places.iter().take(250).filter(|(name, _)| !name.starts_with('.')) {
+    for (name, _) in places
+        .iter()
+        .take(250)
+        .filter(|(name, _)| !name.starts_with('.'))
+    {
         fs::remove_file(dir.join(name))?;
     }
     for at in [250, 499, 300] {
@@ -85,8 +116,16 @@ fn a_place_that_was_remembered_is_found_again_although_entries_went() -> Result<
         while let Some(entry) = listing.read() {
             rest.push(entry?.file_name().to_string_lossy().into_owned());
         }
-        let want: Vec<_> = places[at + 1..].iter().map(|(name, _)| name.clone()).collect();
-        ensure!(rest == want, "behind entry {at}: {} instead of {}", rest.len(), want.len());
+        let want: Vec<_> = places[at + 1..]
+            .iter()
+            .map(|(name, _)| name.clone())
+            .collect();
+        ensure!(
+            rest == want,
+            "behind entry {at}: {} instead of {}",
+            rest.len(),
+            want.len()
+        );
     }
     cluster.finish([mount])
 }

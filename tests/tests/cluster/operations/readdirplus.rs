@@ -21,7 +21,14 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let attr = entry.metadata()?;
-        let told = (attr.ino(), attr.mode(), attr.nlink(), attr.size(), attr.mtime(), attr.mtime_nsec());
+        let told = (
+            attr.ino(),
+            attr.mode(),
+            attr.nlink(),
+            attr.size(),
+            attr.mtime(),
+            attr.mtime_nsec(),
+        );
         all.insert(entry.file_name().to_string_lossy().into_owned(), told);
     }
     Ok(all)
@@ -47,7 +54,14 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     let mut alone = BTreeMap::new();
     for name in cold.keys() {
         let attr = fs::symlink_metadata(elsewhere.join(name))?;
-        let told = (attr.ino(), attr.mode(), attr.nlink(), attr.size(), attr.mtime(), attr.mtime_nsec());
+        let told = (
+            attr.ino(),
+            attr.mode(),
+            attr.nlink(),
+            attr.size(),
+            attr.mtime(),
+            attr.mtime_nsec(),
+        );
         alone.insert(name.clone(), told);
     }
     ensure!(alone == cold && cold.len() == 303);
@@ -67,10 +81,21 @@ fn a_file_that_is_being_written_has_the_size_that_its_mount_sees() -> Result<()>
     write_all(&old, b"678", 0)?;
     write_all(&new, b"12", 0)?;
     let sizes = |dir: &Path| -> Result<Vec<(String, u64)>> {
-        Ok(listed(dir)?.into_iter().map(|(name, told)| (name, told.3)).collect())
+        Ok(listed(dir)?
+            .into_iter()
+            .map(|(name, told)| (name, told.3))
+            .collect())
     };
-    ensure!(sizes(&dir)? == [("new".into(), 2), ("old".into(), 8)], "{:?}", sizes(&dir)?);
-    ensure!(sizes(&other.join("d"))? == [("old".into(), 5)], "{:?}", sizes(&other.join("d"))?);
+    ensure!(
+        sizes(&dir)? == [("new".into(), 2), ("old".into(), 8)],
+        "{:?}",
+        sizes(&dir)?
+    );
+    ensure!(
+        sizes(&other.join("d"))? == [("old".into(), 5)],
+        "{:?}",
+        sizes(&other.join("d"))?
+    );
     drop((old, new));
     ensure!(files::names(&other.join("d"))?.len() == 2);
     cluster.finish([mount, other])

@@ -11,14 +11,27 @@ use super::{file, mounted, refused};
 fn targets_come_back_byte_by_byte() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     let long = vec![b'x'; 4095];
-    let targets: [&[u8]; 7] =
-        [b"f", b"../up/and/down", b"/absolute", b"//./..", b"not UTF-8: \xFF\xFE", b"line\nbreak", &long];
+    let targets: [&[u8]; 7] = [
+        b"f",
+        b"../up/and/down",
+        b"/absolute",
+        b"//./..",
+        b"not UTF-8: \xFF\xFE",
+        b"line\nbreak",
+        &long,
+    ];
     for (i, target) in targets.iter().enumerate() {
         symlink(OsStr::from_bytes(target), mount.join(i.to_string()))?;
     }
     for _ in 0..2 {
         for (i, target) in targets.iter().enumerate() {
-            ensure!(fs::read_link(mount.join(i.to_string()))?.as_os_str().as_bytes() == *target, "link {i}");
+            ensure!(
+                fs::read_link(mount.join(i.to_string()))?
+                    .as_os_str()
+                    .as_bytes()
+                    == *target,
+                "link {i}"
+            );
         }
         mount.remount()?;
     }

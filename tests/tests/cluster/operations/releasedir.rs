@@ -18,8 +18,15 @@ fn listings_that_were_broken_off_cost_nothing_afterwards() -> Result<()> {
     let pid = mount.process().pid().context("it runs")?;
     let resident = || -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).context("its memory")?;
-        Ok(line.split_whitespace().nth(1).context("a figure")?.parse()?)
+        let line = status
+            .lines()
+            .find(|line| line.starts_with("VmRSS:"))
+            .context("its memory")?;
+        Ok(line
+            .split_whitespace()
+            .nth(1)
+            .context("a figure")?
+            .parse()?)
     };
     let broken_off = |count: usize| -> Result<()> {
         for _ in 0..count {

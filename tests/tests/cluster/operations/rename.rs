@@ -31,15 +31,22 @@ fn what_cannot_be_renamed() -> Result<()> {
         ("f/", "x", Errno::NOTDIR),
         ("f", "x/", Errno::NOTDIR),
     ] {
-        refused(errno, rename(at(from), at(to))).map_err(|error| error.context(format!("{from} to {to}")))?;
+        refused(errno, rename(at(from), at(to)))
+            .map_err(|error| error.context(format!("{from} to {to}")))?;
     }
     refused(Errno::NAMETOOLONG, rename(at("f"), at(&"n".repeat(256))))?;
     refused(Errno::XDEV, rename(at("f"), other.join("x")))?;
     let with = |from: &str, to: &str, flags| renameat_with(CWD, at(from), CWD, at(to), flags);
     refused(Errno::EXIST, with("f", "empty", RenameFlags::NOREPLACE))?;
     refused(Errno::NOENT, with("f", "missing", RenameFlags::EXCHANGE))?;
-    refused(Errno::INVAL, with("full", "full/below", RenameFlags::EXCHANGE))?;
-    refused(Errno::INVAL, with("f", "x", RenameFlags::NOREPLACE | RenameFlags::EXCHANGE))?;
+    refused(
+        Errno::INVAL,
+        with("full", "full/below", RenameFlags::EXCHANGE),
+    )?;
+    refused(
+        Errno::INVAL,
+        with("f", "x", RenameFlags::NOREPLACE | RenameFlags::EXCHANGE),
+    )?;
     refused(Errno::INVAL, with("f", "x", RenameFlags::WHITEOUT))?;
     stranger_refused("ermission denied", "mv \"$1\"/f \"$1\"/x", mount.path())?;
     ensure!(dfs_tests::files::names(mount.path())? == ["empty", "f", "full"]);
@@ -69,7 +76,8 @@ fn names_of_one_file_and_a_name_onto_itself() -> Result<()> {
 #[test]
 fn times_and_counts_above() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    let (from, to) = (mount.join("from"), mount.join("to"));
+    let from = mount.join("from");
+    let to = mount.join("to");
     fs::create_dir_all(from.join("d"))?;
     fs::create_dir(&to)?;
     file(&from.join("replaced"), b"new")?;
@@ -79,7 +87,10 @@ fn times_and_counts_above() -> Result<()> {
     let before = (time(&from)?, time(&to)?);
     rename(from.join("d"), to.join("d"))?;
     ensure!(time(&from)? > before.0 && time(&to)? > before.1);
-    ensure!((stat(&from)?.st_nlink, stat(&to)?.st_nlink) == (2, 3), "the count goes with the directory");
+    ensure!(
+        (stat(&from)?.st_nlink, stat(&to)?.st_nlink) == (2, 3),
+        "the count goes with the directory"
+    );
     rename(from.join("replaced"), to.join("replaced"))?;
     ensure!(fs::read(to.join("replaced"))? == b"new" && content(&reader)? == b"old");
     cluster.finish([mount])

@@ -50,7 +50,8 @@ fn the_directory_above_counts_one_less() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_is_being_written_keeps_its_directory_and_an_open_directory_is_removed() -> Result<()> {
+fn a_file_that_is_being_written_keeps_its_directory_and_an_open_directory_is_removed() -> Result<()>
+{
     let (cluster, mount) = mounted()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;

@@ -7,11 +7,16 @@ use std::{
 
 use anyhow::{Result, ensure};
 use rustix::{
-    fs::{AtFlags, CWD, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, ftruncate, stat, utimensat},
+    fs::{
+        AtFlags, CWD, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, ftruncate, stat,
+        utimensat,
+    },
     io::Errno,
 };
 
-use super::{STRANGER, as_stranger, content, file, mounted, open, refused, stranger_refused, write_all};
+use super::{
+    STRANGER, as_stranger, content, file, mounted, open, refused, stranger_refused, write_all,
+};
 
 #[test]
 fn only_the_owner_and_root_may() -> Result<()> {
@@ -19,20 +24,37 @@ fn only_the_owner_and_root_may() -> Result<()> {
     let path = mount.join("f");
     file(&path, b"x")?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
-    for script in ["chmod 600 \"$1\"", "chown 4711 \"$1\"", "chgrp 4711 \"$1\"", "touch -d 2001-01-01 \"$1\""] {
+    for script in [
+        "chmod 600 \"$1\"",
+        "chown 4711 \"$1\"",
+        "chgrp 4711 \"$1\"",
+        "touch -d 2001-01-01 \"$1\"",
+    ] {
         stranger_refused("not permitted", script, &path)?;
     }
     // Everyone with write permission may set the times to now and truncate the file.
-    ensure!(as_stranger("touch \"$1\" && truncate -s 0 \"$1\"", &path)?.status.success());
+    ensure!(
+        as_stranger("touch \"$1\" && truncate -s 0 \"$1\"", &path)?
+            .status
+            .success()
+    );
     chown(&path, Some(STRANGER), None)?;
     ensure!(
-        as_stranger("chmod 600 \"$1\" && touch -d 2001-01-01 \"$1\" && chgrp 4711 \"$1\"", &path)?.status.success()
+        as_stranger(
+            "chmod 600 \"$1\" && touch -d 2001-01-01 \"$1\" && chgrp 4711 \"$1\"",
+            &path
+        )?
+        .status
+        .success()
     );
     // The owner can neither give the file away nor assign a group that they do not belong to.
     stranger_refused("not permitted", "chown 1 \"$1\"", &path)?;
     stranger_refused("not permitted", "chgrp 1 \"$1\"", &path)?;
     let attr = fs::metadata(&path)?;
-    ensure!((attr.uid(), attr.gid(), attr.mode() & 0o7777, attr.mtime()) == (STRANGER, STRANGER, 0o600, 978_307_200));
+    ensure!(
+        (attr.uid(), attr.gid(), attr.mode() & 0o7777, attr.mtime())
+            == (STRANGER, STRANGER, 0o600, 978_307_200)
+    );
     cluster.finish([mount])
 }
 
@@ -61,20 +83,50 @@ fn times_to_the_nanosecond_now_or_left() -> Result<()> {
     symlink("f", mount.join("link"))?;
     let set = |at: &std::path::Path, access: (i64, i64), modified: (i64, i64), flags| {
         let time = |(tv_sec, tv_nsec)| Timespec { tv_sec, tv_nsec };
-        utimensat(CWD, at, &Timestamps { last_access: time(access), last_modification: time(modified) }, flags)
+        utimensat(
+            CWD,
+            at,
+            &Timestamps {
+                last_access: time(access),
+                last_modification: time(modified),
+            },
+            flags,
+        )
     };
     set(&path, (1, 2), (-3, 4), AtFlags::empty())?;
     for at in [&path, &other.join("f")] {
         let attr = stat(at)?;
-        ensure!((attr.st_atime, attr.st_atime_nsec, attr.st_mtime, attr.st_mtime_nsec) == (1, 2, -3, 4), "{attr:?}");
+        ensure!(
+            (
+                attr.st_atime,
+                attr.st_atime_nsec,
+                attr.st_mtime,
+                attr.st_mtime_nsec
+            ) == (1, 2, -3, 4),
+            "{attr:?}"
+        );
     }
     set(&path, (0, UTIME_OMIT), (0, UTIME_NOW), AtFlags::empty())?;
     let attr = stat(&path)?;
-    ensure!((attr.st_atime, attr.st_atime_nsec) == (1, 2) && attr.st_mtime > 1_600_000_000, "{attr:?}");
-    set(&mount.join("link"), (7, 0), (8, 0), AtFlags::SYMLINK_NOFOLLOW)?;
+    ensure!(
+        (attr.st_atime, attr.st_atime_nsec) == (1, 2) && attr.st_mtime > 1_600_000_000,
+        "{attr:?}"
+    );
+    set(
+        &mount.join("link"),
+        (7, 0),
+        (8, 0),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?;
     ensure!(fs::symlink_metadata(mount.join("link"))?.mtime() == 8 && stat(&path)?.st_mtime != 8);
-    refused(Errno::INVAL, set(&path, (0, 1_000_000_000), (0, 0), AtFlags::empty()))?;
-    refused(Errno::NOENT, set(&mount.join("missing"), (0, 0), (0, 0), AtFlags::empty()))?;
+    refused(
+        Errno::INVAL,
+        set(&path, (0, 1_000_000_000), (0, 0), AtFlags::empty()),
+    )?;
+    refused(
+        Errno::NOENT,
+        set(&mount.join("missing"), (0, 0), (0, 0), AtFlags::empty()),
+    )?;
     cluster.finish([mount, other])
 }
 
@@ -87,7 +139,11 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
         let name = std::ffi::CString::new(at.as_os_str().as_encoded_bytes()).expect("no zero byte");
         // SAFETY: the name is NUL-terminated and only read.
         let code = unsafe { libc::truncate(name.as_ptr(), size) };
-        if code == 0 { Ok(()) } else { Err(Errno::from_io_error(&std::io::Error::last_os_error()).expect("an errno")) }
+        if code == 0 {
+            Ok(())
+        } else {
+            Err(Errno::from_io_error(&std::io::Error::last_os_error()).expect("an errno"))
+        }
     };
     refused(Errno::INVAL, truncate(&path, -1))?;
     refused(Errno::ISDIR, truncate(mount.path(), 0))?;

@@ -14,9 +14,11 @@ fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
-    let (one, two) = (open(&path, OFlags::RDONLY)?, open(&path, OFlags::RDONLY)?);
-    let (shared, exclusive, free) =
-        (FlockOperation::NonBlockingLockShared, FlockOperation::NonBlockingLockExclusive, FlockOperation::Unlock);
+    let one = open(&path, OFlags::RDONLY)?;
+    let two = open(&path, OFlags::RDONLY)?;
+    let shared = FlockOperation::NonBlockingLockShared;
+    let exclusive = FlockOperation::NonBlockingLockExclusive;
+    let free = FlockOperation::Unlock;
     flock(&one, shared)?;
     flock(&two, shared)?;
     refused(Errno::WOULDBLOCK, flock(&two, exclusive))?;
@@ -36,12 +38,16 @@ fn a_waiter_gets_the_lock_when_it_becomes_free() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
-    let (one, two) = (open(&path, OFlags::RDWR)?, open(&path, OFlags::RDWR)?);
+    let one = open(&path, OFlags::RDWR)?;
+    let two = open(&path, OFlags::RDWR)?;
     flock(&one, FlockOperation::LockExclusive)?;
     let (told, waits) = std::sync::mpsc::channel();
     std::thread::scope(|scope| -> Result<()> {
         scope.spawn(move || told.send(flock(&two, FlockOperation::LockExclusive)));
-        ensure!(waits.recv_timeout(Duration::from_millis(300)).is_err(), "it waits while the lock is held");
+        ensure!(
+            waits.recv_timeout(Duration::from_millis(300)).is_err(),
+            "it waits while the lock is held"
+        );
         flock(&one, FlockOperation::Unlock)?;
         Ok(waits.recv_timeout(Duration::from_secs(10))??)
     })?;
@@ -53,9 +59,16 @@ fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
-    let (exclusive, shared) = (FlockOperation::NonBlockingLockExclusive, FlockOperation::NonBlockingLockShared);
-    refused(Errno::BADF, fcntl_lock(open(&path, OFlags::RDONLY)?, exclusive))?;
-    refused(Errno::BADF, fcntl_lock(open(&path, OFlags::WRONLY)?, shared))?;
+    let exclusive = FlockOperation::NonBlockingLockExclusive;
+    let shared = FlockOperation::NonBlockingLockShared;
+    refused(
+        Errno::BADF,
+        fcntl_lock(open(&path, OFlags::RDONLY)?, exclusive),
+    )?;
+    refused(
+        Errno::BADF,
+        fcntl_lock(open(&path, OFlags::WRONLY)?, shared),
+    )?;
     let both = open(&path, OFlags::RDWR)?;
     // Locks of the same process never conflict.
     fcntl_lock(&both, exclusive)?;

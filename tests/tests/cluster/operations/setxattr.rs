@@ -46,12 +46,23 @@ fn what_is_refused() -> Result<()> {
     refused(Errno::OPNOTSUPP, set("a", 1))?;
     // An attribute provided by the mount itself.
     refused(Errno::PERM, set("user.dfs.sha256", 1))?;
-    refused(Errno::NOENT, setxattr(mount.join("missing"), "user.a", b"v", XattrFlags::empty()))?;
+    refused(
+        Errno::NOENT,
+        setxattr(mount.join("missing"), "user.a", b"v", XattrFlags::empty()),
+    )?;
     // The kernel allows `user` attributes only on files and directories.
     mknodat(CWD, mount.join("pipe"), FileType::Fifo, Mode::RWXU, 0)?;
-    refused(Errno::PERM, setxattr(mount.join("pipe"), "user.a", b"v", XattrFlags::empty()))?;
-    let script = "python3 -c 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], b\"v\")' \"$1\" NAME";
-    stranger_refused("Permission denied", &script.replace("NAME", "user.a"), &path)?;
+    refused(
+        Errno::PERM,
+        setxattr(mount.join("pipe"), "user.a", b"v", XattrFlags::empty()),
+    )?;
+    let script =
+        "python3 -c 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], b\"v\")' \"$1\" NAME";
+    stranger_refused(
+        "Permission denied",
+        &script.replace("NAME", "user.a"),
+        &path,
+    )?;
     fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
     stranger_refused("not permitted", &script.replace("NAME", "trusted.a"), &path)?;
     cluster.finish([mount])

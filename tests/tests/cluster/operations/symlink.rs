@@ -21,8 +21,14 @@ fn what_cannot_be_made() -> Result<()> {
     }
     refused(Errno::NOENT, symlink("t", mount.join("missing/l")))?;
     refused(Errno::NOTDIR, symlink("t", mount.join("f/l")))?;
-    refused(Errno::NAMETOOLONG, symlink("t", mount.join("n".repeat(256))))?;
-    refused(Errno::NAMETOOLONG, symlink("t".repeat(4096), mount.join("l")))?;
+    refused(
+        Errno::NAMETOOLONG,
+        symlink("t", mount.join("n".repeat(256))),
+    )?;
+    refused(
+        Errno::NAMETOOLONG,
+        symlink("t".repeat(4096), mount.join("l")),
+    )?;
     refused(Errno::NOENT, symlink("", mount.join("l")))?;
     stranger_refused("Permission denied", "ln -s t \"$1\"/l", mount.path())?;
     cluster.finish([mount])
@@ -37,7 +43,10 @@ fn owner_mode_size_and_where_it_leads() -> Result<()> {
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
     ensure!(as_stranger("ln -s f \"$1\"/l", &dir)?.status.success());
     let attr = fs::symlink_metadata(dir.join("l"))?;
-    ensure!((attr.uid(), attr.mode() & 0o7777, attr.len()) == (STRANGER, 0o777, 1), "{attr:?}");
+    ensure!(
+        (attr.uid(), attr.mode() & 0o7777, attr.len()) == (STRANGER, 0o777, 1),
+        "{attr:?}"
+    );
     ensure!(fs::metadata(dir.join("l")).is_err(), "it leads nowhere yet");
     // Write through the link.
     fs::write(dir.join("l"), b"content")?;

@@ -9,7 +9,10 @@ use super::{mounted, open, refused};
 #[test]
 fn it_is_refused_and_programs_fall_back() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    refused(Errno::OPNOTSUPP, open(mount.path(), OFlags::TMPFILE | OFlags::RDWR))?;
+    refused(
+        Errno::OPNOTSUPP,
+        open(mount.path(), OFlags::TMPFILE | OFlags::RDWR),
+    )?;
     let script = "python3 -c '
 import sys, tempfile
 with tempfile.TemporaryFile(dir=sys.argv[1]) as file:

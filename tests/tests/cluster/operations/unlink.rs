@@ -29,7 +29,11 @@ fn what_cannot_be_removed() -> Result<()> {
     fs::set_permissions(at("d"), Permissions::from_mode(0o1777))?;
     file(&at("d/of-root"), b"x")?;
     stranger_refused("not permitted", "rm -f \"$1\"", &at("d/of-root"))?;
-    ensure!(as_stranger(": > \"$1\"/own && rm \"$1\"/own", &at("d"))?.status.success());
+    ensure!(
+        as_stranger(": > \"$1\"/own && rm \"$1\"/own", &at("d"))?
+            .status
+            .success()
+    );
     cluster.finish([mount])
 }
 
@@ -51,7 +55,8 @@ fn the_name_goes_and_nothing_else() -> Result<()> {
     ensure!(after.st_nlink == 1 && fs::read(at("g"))? == b"f");
     ensure!((after.st_ctime, after.st_ctime_nsec) > (before.st_ctime, before.st_ctime_nsec));
     // While the file is open on this mount and on another one.
-    let (here, there) = (open(&at("g"), OFlags::RDONLY)?, open(&other.join("g"), OFlags::RDONLY)?);
+    let here = open(&at("g"), OFlags::RDONLY)?;
+    let there = open(&other.join("g"), OFlags::RDONLY)?;
     unlink(at("g"))?;
     refused(Errno::NOENT, unlink(at("g")))?;
     ensure!(content(&here)? == b"f" && content(&there)? == b"f");
@@ -89,7 +94,10 @@ fn a_published_file_that_is_open_for_writing_goes_on_without_its_name() -> Resul
                 ensure!(rustix::fs::fstat(writer)?.st_size == 8, "{how}");
             }
             ensure!(content(&published)? == b"Content!", "{how}");
-            ensure!(flags == OFlags::WRONLY || content(&unwritten)? == b"Content!", "{how}");
+            ensure!(
+                flags == OFlags::WRONLY || content(&unwritten)? == b"Content!",
+                "{how}"
+            );
             drop((unwritten, published));
             for gone in [&path, &new] {
                 ensure!(how == "unlink" || fs::read(gone)? == b"next");
@@ -102,7 +110,8 @@ fn a_published_file_that_is_open_for_writing_goes_on_without_its_name() -> Resul
 }
 
 #[test]
-fn a_file_removed_on_another_mount_before_it_was_written_is_gone_and_disturbs_nothing() -> Result<()> {
+fn a_file_removed_on_another_mount_before_it_was_written_is_gone_and_disturbs_nothing() -> Result<()>
+{
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     // Created on the other mount, because this mount would keep the file for a moment after it is closed.

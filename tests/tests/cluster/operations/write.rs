@@ -41,8 +41,8 @@ fn appending_ignores_the_offset() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"one ")?;
-    let (first, second) =
-        (open(&path, OFlags::WRONLY | OFlags::APPEND)?, open(&path, OFlags::WRONLY | OFlags::APPEND)?);
+    let first = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
+    let second = open(&path, OFlags::WRONLY | OFlags::APPEND)?;
     for (at, text) in [(&first, "two "), (&second, "three "), (&first, "four")] {
         ensure!(write(at, text.as_bytes())? == text.len());
     }
@@ -90,10 +90,18 @@ fn with_rwf_dsync_one_write_is_durable() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
-    rustix::io::pwritev2(&writer, &[IoSlice::new(b"first")], 0, rustix::io::ReadWriteFlags::DSYNC)?;
+    rustix::io::pwritev2(
+        &writer,
+        &[IoSlice::new(b"first")],
+        0,
+        rustix::io::ReadWriteFlags::DSYNC,
+    )?;
     ensure!(fs::read(other.join("f"))? == b"first");
     write_all(&writer, b"second", 0)?;
-    ensure!(fs::read(other.join("f"))? == b"first", "the next one is not");
+    ensure!(
+        fs::read(other.join("f"))? == b"first",
+        "the next one is not"
+    );
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"second");
     cluster.finish([mount, other])

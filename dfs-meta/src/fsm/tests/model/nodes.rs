@@ -20,7 +20,10 @@ pub(in super::super) struct Node {
 }
 
 impl Node {
-    pub(super) const NEW: Self = Self { health: Health::Alive, admin: Admin::InService };
+    pub(super) const NEW: Self = Self {
+        health: Health::Alive,
+        admin: Admin::InService,
+    };
 
     fn is_gone(self) -> bool {
         self.admin == Admin::Decommissioned
@@ -64,16 +67,21 @@ impl Model {
 
     pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: Action) -> Answer {
         let node = self.nodes[&id];
-        let (rests, may_go) = (self.rests(id), self.may_go(id));
+        let rests = self.rests(id);
+        let may_go = self.may_go(id);
         let next = match (action, node.admin) {
             (_, Admin::Decommissioned) => return Err(ErrorCode::NotPermitted),
             (Action::Drain, Admin::Draining | Admin::Drained) => node.admin,
-            (Action::Drain, _) if node.health == Health::Dead => return Err(ErrorCode::NotPermitted),
+            (Action::Drain, _) if node.health == Health::Dead => {
+                return Err(ErrorCode::NotPermitted);
+            }
             (Action::Drain, _) => Admin::Draining,
             (Action::Undrain, Admin::Draining | Admin::Drained) => Admin::InService,
             (Action::Undrain, admin) => admin,
             (Action::FinishDrain, Admin::Drained) => Admin::Drained,
-            (Action::FinishDrain, Admin::Draining) if node.is_live() && rests == 0 => Admin::Drained,
+            (Action::FinishDrain, Admin::Draining) if node.is_live() && rests == 0 => {
+                Admin::Drained
+            }
             (Action::FinishDrain, _) => return Err(ErrorCode::Stale),
             (Action::StartMaintenance { .. }, _) if node.is_leaving() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
@@ -82,7 +90,9 @@ impl Model {
                 return Err(ErrorCode::InvalidArgument);
             }
             (Action::StartMaintenance { until_ns }, _) => Admin::Maintenance { until_ns },
-            (Action::EndMaintenance { expired: true }, Admin::Maintenance { until_ns }) if now_ns < until_ns => {
+            (Action::EndMaintenance { expired: true }, Admin::Maintenance { until_ns })
+                if now_ns < until_ns =>
+            {
                 return Err(ErrorCode::Stale);
             }
             (Action::EndMaintenance { .. }, Admin::Maintenance { .. }) => Admin::InService,
@@ -92,7 +102,9 @@ impl Model {
         };
         self.nodes.get_mut(&id).expect("one of ours").admin = next;
         if next == Admin::Decommissioned {
-            self.chunks.values_mut().for_each(|holders| holders.retain(|node| *node != id));
+            self.chunks
+                .values_mut()
+                .for_each(|holders| holders.retain(|node| *node != id));
             self.doomed.retain(|(node, _)| *node != id);
         }
         Ok((None, false))
@@ -100,7 +112,10 @@ impl Model {
 
     /// Number of copies of a chunk on nodes for which `of` is true, leaving out one node.
     fn copies(&self, chunk: u8, without: Option<u32>, of: impl Fn(Node) -> bool) -> usize {
-        self.chunks[&chunk].iter().filter(|node| Some(**node) != without && of(self.nodes[*node])).count()
+        self.chunks[&chunk]
+            .iter()
+            .filter(|node| Some(**node) != without && of(self.nodes[*node]))
+            .count()
     }
 
     /// Number of chunks on a draining node that have too few copies elsewhere.
@@ -120,13 +135,17 @@ impl Model {
     fn may_go(&self, id: u32) -> bool {
         let node = self.nodes[&id];
         let counts = |node: Node| node.is_live() && !node.is_leaving();
-        let held = self.chunks.iter().filter(|(_, holders)| holders.contains(&id));
+        let held = self
+            .chunks
+            .iter()
+            .filter(|(_, holders)| holders.contains(&id));
         let is_safe = |chunk: u8| {
             // If a chunk has only one live copy, a dead node's copy may be the last one soon.
             let live = self.copies(chunk, Some(id), Node::is_live);
             // Repair copies only what a version lists.
             let is_repaired = node.is_live() || live >= WANTED || self.versions_with(chunk) == 0;
-            is_repaired && (live > 1 || (live == 1 && self.copies(chunk, Some(id), counts) >= WANTED))
+            is_repaired
+                && (live > 1 || (live == 1 && self.copies(chunk, Some(id), counts) >= WANTED))
         };
         let is_ready = !node.is_live() || (node.is_leaving() && self.rests(id) == 0);
         is_ready && held.into_iter().all(|(chunk, _)| is_safe(*chunk))

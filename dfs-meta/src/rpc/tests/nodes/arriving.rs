@@ -4,12 +4,21 @@ use super::*;
 
 async fn figures(cluster: &Cluster) -> (u64, u64) {
     let status = cluster.status().await;
-    (status.chunks.expect("told").under_replicated, status.arriving)
+    (
+        status.chunks.expect("told").under_replicated,
+        status.arriving,
+    )
 }
 
 fn fresh_for(fresh: Duration) -> Settings {
     let quick = quick();
-    Settings { repair: RepairSettings { fresh, ..quick.repair.clone() }, ..quick }
+    Settings {
+        repair: RepairSettings {
+            fresh,
+            ..quick.repair.clone()
+        },
+        ..quick
+    }
 }
 
 #[tokio::test]

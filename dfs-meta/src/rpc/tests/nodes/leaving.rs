@@ -10,24 +10,44 @@ async fn a_node_that_must_delete_an_earlier_copy_gets_a_new_one_only_after_that(
     let cluster = Cluster::start(quick()).await;
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
-    let (file, third) = (client.create("f").await, nodes.0[2].id);
+    let file = client.create("f").await;
+    let third = nodes.0[2].id;
     let chunk = ChunkId::derive(file, 0, 0);
     for node in &mut nodes.0 {
         node.held.insert(chunk);
     }
     nodes.node(third).keeps_copies = true;
     // An interrupted upload has stored the chunk. Its copies are doomed node by node, and this one is the first.
-    let doom = Command::DoomUnknown { node: NodeId(third), chunks: vec![(chunk, FileId([7; 16]))] };
-    cluster.raft().propose(doom).await.expect("is applied").expect("is doomed");
+    let doom = Command::DoomUnknown {
+        node: NodeId(third),
+        chunks: vec![(chunk, FileId([7; 16]))],
+    };
+    cluster
+        .raft()
+        .propose(doom)
+        .await
+        .expect("is applied")
+        .expect("is doomed");
     let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     client.commit(file, chunk, &holders).await;
 
-    let page = v1::RepairQueueRequest { limit: 1, ..Default::default() };
+    let page = v1::RepairQueueRequest {
+        limit: 1,
+        ..Default::default()
+    };
     let mut waits = None;
     while waits != Some(v1::RepairWait::Paused) {
         nodes.round(&[]).await;
-        assert!(nodes.0.iter().all(|node| node.jobs.is_empty()), "it would delete the new copy, too");
-        let queue = cluster.admin().repair_queue(page.clone()).await.expect("answers").into_inner();
+        assert!(
+            nodes.0.iter().all(|node| node.jobs.is_empty()),
+            "it would delete the new copy, too"
+        );
+        let queue = cluster
+            .admin()
+            .repair_queue(page.clone())
+            .await
+            .expect("answers")
+            .into_inner();
         waits = queue.chunks.first().map(v1::QueuedChunk::wait);
     }
     nodes.node(third).keeps_copies = false;
@@ -44,11 +64,23 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
     let change = async |verb: v1::NodeVerb| {
-        let request = v1::ChangeNodeRequest { node: "storage-1".into(), verb: verb.into(), ..Default::default() };
-        cluster.admin().change_node(request).await.expect("answers").into_inner()
+        let request = v1::ChangeNodeRequest {
+            node: "storage-1".into(),
+            verb: verb.into(),
+            ..Default::default()
+        };
+        cluster
+            .admin()
+            .change_node(request)
+            .await
+            .expect("answers")
+            .into_inner()
     };
     let first = &mut nodes.0[0];
-    let held = v1::HeldChunk { file_id: id_bytes(file.as_bytes()), ..Storage::held_chunk(&chunk) };
+    let held = v1::HeldChunk {
+        file_id: id_bytes(file.as_bytes()),
+        ..Storage::held_chunk(&chunk)
+    };
     let report = v1::HeartbeatRequest {
         node_id: first.id,
         incarnation: first.incarnation,
@@ -60,11 +92,17 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
     first.meta.heartbeat(report).await.expect("is taken");
     assert!(change(v1::NodeVerb::Drain).await.done);
     let refused = change(v1::NodeVerb::Remove).await;
-    assert!(!refused.done && refused.obstacles[0].contains("being written"), "{refused:?}");
+    assert!(
+        !refused.done && refused.obstacles[0].contains("being written"),
+        "{refused:?}"
+    );
     first.incarnation += 1;
     first.register().await;
     let refused = change(v1::NodeVerb::Remove).await;
-    assert!(!refused.done && refused.obstacles[0].contains("has not listed"), "{refused:?}");
+    assert!(
+        !refused.done && refused.obstacles[0].contains("has not listed"),
+        "{refused:?}"
+    );
     // It turns out that the chunk is gone.
     while !change(v1::NodeVerb::Remove).await.done {
         nodes.0[0].beat().await;
@@ -79,15 +117,29 @@ async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
     let mut nodes = Nodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     for node in &mut nodes.0 {
-        let (name, verb) = (format!("storage-{}", node.number), v1::NodeVerb::Maintenance.into());
-        let request = v1::ChangeNodeRequest { node: name, verb, for_ms: 3_600_000, ..Default::default() };
-        cluster.admin().change_node(request).await.expect("is taken");
+        let name = format!("storage-{}", node.number);
+        let verb = v1::NodeVerb::Maintenance.into();
+        let request = v1::ChangeNodeRequest {
+            node: name,
+            verb,
+            for_ms: 3_600_000,
+            ..Default::default()
+        };
+        cluster
+            .admin()
+            .change_node(request)
+            .await
+            .expect("is taken");
         node.leave().await;
     }
-    nodes.until(&cluster, &[1, 2, 3], |status| status.unreadable == 1).await;
+    nodes
+        .until(&cluster, &[1, 2, 3], |status| status.unreadable == 1)
+        .await;
     nodes.0[0].incarnation += 1;
     nodes.0[0].register().await;
-    nodes.until(&cluster, &[2, 3], |status| status.unreadable == 0).await;
+    nodes
+        .until(&cluster, &[2, 3], |status| status.unreadable == 0)
+        .await;
     cluster.stop().await;
 }
 
@@ -99,18 +151,32 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
     nodes.store(&mut client, "f", 3).await;
     let remove = async |lose: bool| {
         let verb = v1::NodeVerb::Remove.into();
-        let request = v1::ChangeNodeRequest { node: "storage-1".into(), verb, lose, ..Default::default() };
+        let request = v1::ChangeNodeRequest {
+            node: "storage-1".into(),
+            verb,
+            lose,
+            ..Default::default()
+        };
         cluster.admin().change_node(request).await
     };
     for node in &mut nodes.0 {
         node.leave().await;
     }
     let shown = remove(false).await.expect("answers").into_inner();
-    assert_eq!((shown.done, shown.impact.map(|impact| impact.lost_files)), (false, Some(1)));
+    assert_eq!(
+        (shown.done, shown.impact.map(|impact| impact.lost_files)),
+        (false, Some(1))
+    );
     nodes.0[0].incarnation += 1;
     nodes.0[0].register().await;
     assert_eq!(code(remove(true).await), ErrorCode::NotPermitted);
     nodes.0[0].leave().await;
-    assert!(remove(true).await.expect("it is silent again").into_inner().done);
+    assert!(
+        remove(true)
+            .await
+            .expect("it is silent again")
+            .into_inner()
+            .done
+    );
     cluster.stop().await;
 }

@@ -4,9 +4,16 @@ use super::*;
 use crate::{control, rpc::Service};
 
 fn failure() -> v1::DiskNotice {
-    let failure = v1::DiskFailure { reason: "it is gone".into(), copies: 1 };
+    let failure = v1::DiskFailure {
+        reason: "it is gone".into(),
+        copies: 1,
+    };
     let what = Some(v1::disk_notice::What::Failed(failure));
-    v1::DiskNotice { disk_id: vec![3; 16].into(), disk: "/disk-3".into(), what }
+    v1::DiskNotice {
+        disk_id: vec![3; 16].into(),
+        disk: "/disk-3".into(),
+        what,
+    }
 }
 
 #[tokio::test]
@@ -15,7 +22,13 @@ async fn copies_that_were_lost_with_a_disk_are_found_by_name_and_count_as_a_prob
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
-    let counts = |status: v1::ClusterStatusResponse| status.nodes.iter().map(|n| n.counts_losses).collect::<Vec<_>>();
+    let counts = |status: v1::ClusterStatusResponse| {
+        status
+            .nodes
+            .iter()
+            .map(|n| n.counts_losses)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(counts(cluster.status().await), [false; 3]);
     let node = &mut nodes.0[2];
     node.held.clear();
@@ -85,8 +98,13 @@ async fn so_is_one_that_its_node_has_missed_before_its_file_was_published() {
 #[tokio::test]
 async fn so_is_one_that_was_bad_before_its_file_was_published() {
     lost_before_publication(|node, chunk| {
-        let (chunk_id, disk) = (id_bytes(chunk.as_bytes()), "/disk-3".into());
-        node.quarantined.push(v1::QuarantinedCopy { chunk_id, disk, ..Default::default() });
+        let chunk_id = id_bytes(chunk.as_bytes());
+        let disk = "/disk-3".into();
+        node.quarantined.push(v1::QuarantinedCopy {
+            chunk_id,
+            disk,
+            ..Default::default()
+        });
     })
     .await;
 }
@@ -97,8 +115,10 @@ async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
     let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    let (file, other) = (client.create("f").await, client.create("g").await);
-    let (chunk, other_chunk) = (ChunkId::derive(file, 0, 0), ChunkId::derive(other, 0, 0));
+    let file = client.create("f").await;
+    let other = client.create("g").await;
+    let chunk = ChunkId::derive(file, 0, 0);
+    let other_chunk = ChunkId::derive(other, 0, 0);
     for node in &mut nodes.0 {
         node.removed.push(id_bytes(chunk.as_bytes()));
         node.held.insert(other_chunk);
@@ -107,7 +127,10 @@ async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
     nodes.0[0].removed.push(id_bytes(other_chunk.as_bytes()));
     nodes.round(&[]).await;
     client.commit(other, other_chunk, &holders).await;
-    let error = client.try_commit(file, chunk, &holders).await.expect_err("nothing is left of it");
+    let error = client
+        .try_commit(file, chunk, &holders)
+        .await
+        .expect_err("nothing is left of it");
     assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     assert!(error.message.contains(&chunk.to_string()), "{error}");
     let mut reader = Client::open(&cluster, 2).await;
@@ -121,7 +144,10 @@ async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
     }
     nodes.round(&[]).await;
     nodes.0[2].held.insert(third_chunk);
-    client.try_commit(third, third_chunk, &holders).await.expect_err("the leader does not know it yet");
+    client
+        .try_commit(third, third_chunk, &holders)
+        .await
+        .expect_err("the leader does not know it yet");
     nodes.round(&[]).await;
     nodes.round(&[]).await;
     client.commit(third, third_chunk, &holders).await;
@@ -151,19 +177,33 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
         let file = client.create(name).await;
         let chunk = ChunkId::derive(file, 0, 0);
         let id = id_bytes(chunk.as_bytes());
-        nodes.0.iter_mut().for_each(|node| node.removed.push(id.clone()));
+        nodes
+            .0
+            .iter_mut()
+            .for_each(|node| node.removed.push(id.clone()));
         nodes.round(&[]).await;
         let node = &mut nodes.0[1];
         let what = Some(v1::disk_notice::What::Returned(v1::DiskReturn {}));
         // Each return is news.
-        node.notices.push(v1::DiskNotice { what, disk: name.into(), ..failure() });
+        node.notices.push(v1::DiskNotice {
+            what,
+            disk: name.into(),
+            ..failure()
+        });
         if is_bad {
-            node.quarantined.push(v1::QuarantinedCopy { chunk_id: id, disk: name.into(), ..Default::default() });
+            node.quarantined.push(v1::QuarantinedCopy {
+                chunk_id: id,
+                disk: name.into(),
+                ..Default::default()
+            });
         } else {
             node.removed.push(id);
         }
         node.beat().await;
-        let error = client.try_commit(file, chunk, &holders).await.expect_err("nothing is left of it");
+        let error = client
+            .try_commit(file, chunk, &holders)
+            .await
+            .expect_err("nothing is left of it");
         assert_eq!(error.code, ErrorCode::NotEnoughNodes, "{error}");
     }
     cluster.stop().await;
@@ -172,18 +212,30 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
 #[tokio::test]
 async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
     // The copy on the repaired disk belongs to no file until the commit.
-    let settings = Settings { unknown_grace: Duration::from_secs(60), ..quick() };
+    let settings = Settings {
+        unknown_grace: Duration::from_secs(60),
+        ..quick()
+    };
     let cluster = Cluster::start(settings).await;
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
     let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
-    let (file, other) = (client.create("f").await, client.create("g").await);
-    let (chunk, other_chunk) = (ChunkId::derive(file, 0, 0), ChunkId::derive(other, 0, 0));
+    let file = client.create("f").await;
+    let other = client.create("g").await;
+    let chunk = ChunkId::derive(file, 0, 0);
+    let other_chunk = ChunkId::derive(other, 0, 0);
     nodes.0[0].held.insert(chunk);
     nodes.0[1].held.insert(chunk);
-    let bad = v1::QuarantinedCopy { chunk_id: id_bytes(chunk.as_bytes()), disk: "/d".into(), ..Default::default() };
+    let bad = v1::QuarantinedCopy {
+        chunk_id: id_bytes(chunk.as_bytes()),
+        disk: "/d".into(),
+        ..Default::default()
+    };
     nodes.0[2].quarantined.push(bad);
-    nodes.0.iter_mut().for_each(|node| node.removed.push(id_bytes(other_chunk.as_bytes())));
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.removed.push(id_bytes(other_chunk.as_bytes())));
     nodes.round(&[]).await;
     let node = &mut nodes.0[2];
     node.incarnation += 1;
@@ -210,10 +262,16 @@ async fn nodes_are_asked_again_only_for_chunks_of_which_every_copy_is_lost() {
     let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let [gone, left] = [0, 1].map(|n| ChunkId::derive(file, n, 0));
-    nodes.0.iter_mut().for_each(|node| node.removed.push(id_bytes(gone.as_bytes())));
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.removed.push(id_bytes(gone.as_bytes())));
     nodes.0[0].removed.push(id_bytes(left.as_bytes()));
     nodes.round(&[]).await;
-    client.publish(file, &[gone, left], &holders, true).await.expect_err("nothing is left of the first one");
+    client
+        .publish(file, &[gone, left], &holders, true)
+        .await
+        .expect_err("nothing is left of the first one");
     assert_eq!(nodes.0[0].beat().await.confirm, [id_bytes(gone.as_bytes())]);
     cluster.stop().await;
 }
@@ -222,11 +280,19 @@ async fn nodes_are_asked_again_only_for_chunks_of_which_every_copy_is_lost() {
 async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
     let cluster = Cluster::start(quick()).await;
     let mut node = Storage::start(&cluster, 1).await;
-    let (before, again) = (node.beat().await, node.beat().await);
+    let before = node.beat().await;
+    let again = node.beat().await;
     assert_eq!(before.leadership, again.leadership);
     // This one leads in the same term, and knows as little as after a restart.
-    let restarted = Service::new(cluster.raft(), control::Handle::new(cluster.raft(), quick()));
-    let beat = v1::HeartbeatRequest { node_id: node.id, incarnation: node.incarnation, ..Default::default() };
+    let restarted = Service::new(
+        cluster.raft(),
+        control::Handle::new(cluster.raft(), quick()),
+    );
+    let beat = v1::HeartbeatRequest {
+        node_id: node.id,
+        incarnation: node.incarnation,
+        ..Default::default()
+    };
     let after = restarted.handle_heartbeat(beat).await.expect("answers");
     assert_eq!(after.leader_term, before.leader_term);
     assert_ne!(after.leadership, before.leadership);
@@ -235,23 +301,36 @@ async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
 
 #[tokio::test]
 async fn a_copy_that_cannot_be_read_does_not_count_because_its_name_is_there() {
-    let settings = Settings { unknown_grace: Duration::from_secs(60), ..quick() };
+    let settings = Settings {
+        unknown_grace: Duration::from_secs(60),
+        ..quick()
+    };
     let cluster = Cluster::start(settings).await;
     let mut client = Client::open(&cluster, 1).await;
     let mut nodes = Nodes::start(&cluster, 3).await;
     let holders: Vec<u32> = nodes.0.iter().map(|node| node.id).collect();
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
-    nodes.0.iter_mut().for_each(|node| node.removed.push(id_bytes(chunk.as_bytes())));
+    nodes
+        .0
+        .iter_mut()
+        .for_each(|node| node.removed.push(id_bytes(chunk.as_bytes())));
     nodes.round(&[]).await;
     let node = &mut nodes.0[2];
     node.incarnation += 1;
     node.register().await;
     node.held.insert(chunk);
     assert!(node.beat().await.inventory.expect("at once").names_only);
-    let next = node.beat().await.inventory.expect("the names are followed by the footers");
+    let next = node
+        .beat()
+        .await
+        .inventory
+        .expect("the names are followed by the footers");
     assert!(!next.names_only);
-    client.try_commit(file, chunk, &holders).await.expect_err("nobody has read the copy");
+    client
+        .try_commit(file, chunk, &holders)
+        .await
+        .expect_err("nobody has read the copy");
     node.beat().await;
     client.commit(file, chunk, &holders).await;
     cluster.stop().await;

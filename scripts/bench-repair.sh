@@ -152,7 +152,7 @@ def at(text):
 begun, samples = float(killed), []
 while True:
     dead, _ = at("storage node is dead")
-    done, line = at("every chunk has all its copies again")
+    done, line = at("repair complete")
     if dead and done and done > dead:
         break
     if time.time() - begun > 600:
@@ -160,7 +160,7 @@ while True:
     if dead:
         asked = time.time()
         status = json.loads(subprocess.run([ctl, "status", "--json"], capture_output=True, text=True).stdout)["repair"]
-        samples.append(((asked + time.time()) / 2, status["eta_ms"], status["lacking_copies"]))
+        samples.append(((asked + time.time()) / 2, status["eta_ms"], status["missing_replicas"]))
     time.sleep(0.05)
 copies, bytes_ = (int(re.search(key + r"=(\d+)", line).group(1)) for key in ("copies", "bytes"))
 took = done - dead

@@ -1,8 +1,8 @@
-//! Tells the work of an operation whether its program still waits for the answer.
+//! Lets an operation check whether its caller has already received an error.
 //!
-//! Work continues after its program was killed, or was told that the operation failed because it took too long: the
-//! cluster may have received a part of it already. Whatever the work opens or locks is then released. But it must not
-//! remove or empty anything any more, because somebody may have written that in the meantime.
+//! An operation keeps running after its caller was killed or timed out, because the cluster may
+//! already have applied part of it. It then releases whatever it opened or locked, but must not
+//! remove or truncate anything: another process may have written new data there since.
 
 use std::sync::{
     Arc,
@@ -10,26 +10,27 @@ use std::sync::{
 };
 
 tokio::task_local! {
-    static ANSWERED: Arc<AtomicBool>;
+    static CANCELLED: Arc<AtomicBool>;
 }
 
-/// Runs `work`, in which [`is_answered`] is true once `answered` is set.
+/// Runs `work` in a scope where [`is_cancelled`] returns the value of `cancelled`.
 pub fn scope<T>(
-    answered: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
     work: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
-    ANSWERED.scope(answered, work)
+    CANCELLED.scope(cancelled, work)
 }
 
-/// Whether the program was already told that the operation failed. Outside of [`scope`], nobody gets an early answer.
+/// Returns whether the caller has already received an error for this operation. Always false
+/// outside [`scope`].
 #[must_use]
-pub fn is_answered() -> bool {
-    ANSWERED
-        .try_with(|answered| answered.load(Ordering::Acquire))
+pub fn is_cancelled() -> bool {
+    CANCELLED
+        .try_with(|cancelled| cancelled.load(Ordering::Acquire))
         .unwrap_or(false)
 }
 
-/// Lets `work` run in another task for the same program.
+/// Propagates the current scope to `work`, which will run in another task.
 pub(crate) fn inherit<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
-    ANSWERED.scope(ANSWERED.try_with(Arc::clone).unwrap_or_default(), work)
+    CANCELLED.scope(CANCELLED.try_with(Arc::clone).unwrap_or_default(), work)
 }

@@ -1,4 +1,4 @@
-//! Sends chunks to storage nodes and fetches them: one call each, without retries (`write` and `read` retry).
+//! The `PutChunk` and `GetChunk` RPCs. Retries are up to the callers in `write` and `read`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,60 +7,62 @@ use dfs_common::{ChunkId, ClusterId, ErrorCode, FileId, NodeId};
 use dfs_proto::{
     convert,
     status::RpcError,
-    stream::{self, Item},
+    stream::{self, StreamItem},
     v1,
 };
 
 use crate::{
-    hash::Sums,
-    nodes::{Node, Nodes},
+    hash::ChunkChecksums,
+    storage_pool::{StorageNode, StoragePool},
 };
 
-/// The slowest acceptable transfer, in bytes per second. Its duration is added to the timeout of the call.
-const SLOWEST_BYTES_PER_S: u64 = 1 << 20;
+/// Minimum transfer rate, in bytes per second. The transfer time at this rate is added to the RPC
+/// timeout.
+const MIN_BYTES_PER_S: u64 = 1 << 20;
 
 /// A chunk to store.
-pub(crate) struct Put<'a> {
+pub(crate) struct PutRequest<'a> {
     pub(crate) cluster_id: ClusterId,
     pub(crate) file_id: FileId,
     pub(crate) chunk_id: ChunkId,
     pub(crate) data: Bytes,
-    pub(crate) sums: &'a Sums,
+    pub(crate) sums: &'a ChunkChecksums,
     pub(crate) write_quorum: u32,
 }
 
-/// Outcome of sending a chunk.
+/// Per-replica outcome of a `PutChunk` RPC.
 #[derive(Debug)]
-pub(crate) struct Stored {
-    /// Nodes that store it durably.
+pub(crate) struct PutOutcome {
+    /// Nodes that stored the chunk durably.
     pub(crate) nodes: Vec<NodeId>,
-    /// Nodes that failed to store it.
+    /// Nodes that failed to store the chunk.
     pub(crate) failed: Vec<(NodeId, RpcError)>,
 }
 
-/// The bytes of a chunk in the pieces in which they arrived, unverified.
+/// Unverified chunk data, in the buffers in which it arrived.
 #[derive(Debug)]
-pub(crate) struct Got {
+pub(crate) struct ChunkData {
     pub(crate) header: v1::GetChunkHeader,
     pub(crate) pieces: Vec<Bytes>,
 }
 
-/// How long a transfer of `bytes` may take. Time in which a slow link is busy with other transfers does not count.
-pub(crate) fn limit(rpc_timeout: Duration, bytes: u64) -> Duration {
-    rpc_timeout + Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_S)
+/// Returns the timeout for transferring `bytes`. Time during which a slow link is busy with other
+/// transfers does not count against it.
+pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
+    rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
-/// Sends a chunk to the primary, which forwards it to the others.
+/// Sends a chunk to `primary`, which forwards it to `others`.
 ///
 /// # Errors
-/// The error of the primary, or of the connection to it.
+/// The primary or the connection to it failed.
 pub(crate) async fn put(
-    nodes: &Nodes,
-    primary: &Arc<Node>,
+    nodes: &StoragePool,
+    primary: &Arc<StorageNode>,
     others: &[NodeId],
     timeout: Duration,
-    put: Put<'_>,
-) -> Result<Stored, RpcError> {
+    put: PutRequest<'_>,
+) -> Result<PutOutcome, RpcError> {
     let connection = nodes.connection(primary)?;
     let forward = |id: &NodeId| {
         nodes.address(*id).map(|at| v1::ForwardTo {
@@ -82,7 +84,7 @@ pub(crate) async fn put(
         node_id: primary.id.0,
     };
     let in_flight = primary.start();
-    let body = stream::whole_body(&header, put.data, &connection.traffic);
+    let body = stream::buffered_body(&header, put.data, &connection.traffic);
     let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
     let mut channel = connection.channel.clone();
     let call = async {
@@ -90,38 +92,38 @@ pub(crate) async fn put(
         stream::read_message(&mut reader).await?.ok_or_else(|| {
             RpcError::new(
                 ErrorCode::Indeterminate,
-                "the node ended the call without an answer",
+                "the node closed the stream without a response",
             )
         })
     };
-    let answer: v1::PutChunkResponse = nodes.within(timeout, primary, &connection, call).await?;
-    // The duration of a failed attempt is that of the nodes that failed, not of the primary.
-    if answer.stored.len() >= put.write_quorum as usize {
-        nodes.took_chunk(in_flight.done());
+    let response: v1::PutChunkResponse = nodes.within(timeout, primary, &connection, call).await?;
+    // The duration of a failed attempt reflects the failed replicas, not the primary.
+    if response.stored.len() >= put.write_quorum as usize {
+        nodes.record_upload_time(in_flight.record_success());
     }
     let failure = |f: v1::ReplicaFailure| {
         let code = ErrorCode::from_wire(f.code).unwrap_or(ErrorCode::Internal);
         (NodeId(f.node_id), RpcError::new(code, f.message))
     };
-    Ok(Stored {
-        nodes: answer.stored.into_iter().map(NodeId).collect(),
-        failed: answer.failed.into_iter().map(failure).collect(),
+    Ok(PutOutcome {
+        nodes: response.stored.into_iter().map(NodeId).collect(),
+        failed: response.failed.into_iter().map(failure).collect(),
     })
 }
 
-/// Fetches `length` bytes of a chunk from `offset`, unverified. Both ends lie on 64 KiB borders, or at the end of the
-/// chunk.
+/// Fetches `length` unverified bytes of a chunk from `offset`. The range must be aligned to 64 KiB
+/// blocks or end at the end of the chunk.
 ///
 /// # Errors
-/// The error of the node or of the connection; or the bytes do not match their header.
+/// The node or the connection failed, or the data does not match the response header.
 pub(crate) async fn get(
-    nodes: &Nodes,
-    node: &Arc<Node>,
+    nodes: &StoragePool,
+    node: &Arc<StorageNode>,
     cluster_id: ClusterId,
     chunk_id: ChunkId,
     (offset, length): (u32, u32),
     rpc_timeout: Duration,
-) -> Result<(Got, Duration), RpcError> {
+) -> Result<(ChunkData, Duration), RpcError> {
     let connection = nodes.connection(node)?;
     let request = v1::GetChunkRequest {
         chunk_id: convert::id_bytes(chunk_id.as_bytes()),
@@ -139,33 +141,34 @@ pub(crate) async fn get(
     let mut channel = connection.channel.clone();
     let call = async {
         let mut reader =
-            stream::Reader::<v1::GetChunkHeader>::new(stream::call(&mut channel, request).await?);
+            stream::ChunkStreamReader::<v1::GetChunkHeader>::new(stream::call(&mut channel, request).await?);
         let header = reader.header().await?;
-        // Begun only now: bytes that a hung node never sends must not count as traffic, which would extend other
-        // timeouts.
-        let _under_way = connection.traffic.begin(length.into());
+        // Start counting only after the header: bytes that a hung node never sends must not extend
+        // the timeouts of other transfers.
+        let _transfer = connection.traffic.begin(length.into());
         if header.offset != offset || header.length != length {
             let message = format!(
-                "asked for {length} bytes at {offset}, the node sends {} at {}",
+                "requested {length} bytes at offset {offset}, but the node sent {} bytes at \
+                 offset {}",
                 header.length, header.offset
             );
-            // The copy is not corrupt; the node speaks another protocol.
+            // A protocol mismatch, not a corrupt replica.
             return Err(RpcError::new(ErrorCode::Incompatible, message));
         }
         let mut pieces = Vec::new();
         let mut received = 0u64;
         while let Some(item) = reader.next().await? {
-            let Item::Data(piece) = item else {
+            let StreamItem::Data(piece) = item else {
                 return Err(RpcError::new(
                     ErrorCode::Incompatible,
-                    "a second header in a chunk stream",
+                    "unexpected second header in the chunk stream",
                 ));
             };
             received += piece.len() as u64;
             if received > u64::from(length) {
                 return Err(RpcError::new(
                     ErrorCode::Incompatible,
-                    "more bytes than announced",
+                    "the chunk stream is longer than its header specifies",
                 ));
             }
             pieces.push(piece);
@@ -173,13 +176,13 @@ pub(crate) async fn get(
         if received < u64::from(length) {
             return Err(RpcError::new(
                 ErrorCode::Indeterminate,
-                "the stream ended early",
+                "the chunk stream ended early",
             ));
         }
-        Ok(Got { header, pieces })
+        Ok(ChunkData { header, pieces })
     };
-    let got = nodes
-        .within(limit(rpc_timeout, length.into()), node, &connection, call)
+    let data = nodes
+        .within(transfer_timeout(rpc_timeout, length.into()), node, &connection, call)
         .await?;
-    Ok((got, in_flight.done()))
+    Ok((data, in_flight.record_success()))
 }

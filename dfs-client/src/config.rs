@@ -1,22 +1,22 @@
-//! The client's options as command line arguments, environment variables and keys of a configuration file.
+//! Client options as command-line flags, environment variables and configuration file keys.
 
 use clap::Args;
 use dfs_common::{
-    backoff::Policy,
-    units::{ByteSize, Span},
+    backoff::BackoffPolicy,
+    units::{ByteSize, HumanDuration},
 };
 
 use crate::Options;
 
-/// Options that every client program takes; flatten them into its own.
+/// Flags shared by all client programs, for use with `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Client")]
 pub struct ClientArgs {
-    /// Metadata nodes, as host:port separated by commas
+    /// Metadata node addresses, as comma-separated host:port
     #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST:PORT,...", value_delimiter = ',', global = true,
           value_parser = parse_address)]
     pub meta: Vec<String>,
-    /// Longest time that one operation may take, including retries, before it fails
+    /// Deadline for one operation, including retries
     #[arg(
         long,
         env = "DFS_DEADLINE",
@@ -24,8 +24,8 @@ pub struct ClientArgs {
         default_value = "30s",
         global = true
     )]
-    pub deadline: Span,
-    /// Longest time that one call to a server may take before it is retried elsewhere
+    pub deadline: HumanDuration,
+    /// Timeout for one RPC, after which it is retried on another server
     #[arg(
         long,
         env = "DFS_RPC_TIMEOUT",
@@ -33,8 +33,8 @@ pub struct ClientArgs {
         default_value = "10s",
         global = true
     )]
-    pub rpc_timeout: Span,
-    /// Longest time to wait for a connection
+    pub rpc_timeout: HumanDuration,
+    /// Timeout for establishing a connection
     #[arg(
         long,
         env = "DFS_CONNECT_TIMEOUT",
@@ -42,8 +42,8 @@ pub struct ClientArgs {
         default_value = "2s",
         global = true
     )]
-    pub connect_timeout: Span,
-    /// Maximum attempts of one operation; 0 retries until the deadline
+    pub connect_timeout: HumanDuration,
+    /// Maximum attempts per operation; 0 retries until the deadline
     #[arg(
         long,
         env = "DFS_RETRY_ATTEMPTS",
@@ -52,7 +52,7 @@ pub struct ClientArgs {
         global = true
     )]
     pub retry_attempts: u32,
-    /// Upper bound of the first delay between attempts
+    /// Upper bound of the first retry delay
     #[arg(
         long,
         env = "DFS_RETRY_BACKOFF_MIN",
@@ -60,8 +60,8 @@ pub struct ClientArgs {
         default_value = "100ms",
         global = true
     )]
-    pub retry_backoff_min: Span,
-    /// Upper bound of every delay between attempts
+    pub retry_backoff_min: HumanDuration,
+    /// Upper bound of all retry delays
     #[arg(
         long,
         env = "DFS_RETRY_BACKOFF_MAX",
@@ -69,16 +69,16 @@ pub struct ClientArgs {
         default_value = "5s",
         global = true
     )]
-    pub retry_backoff_max: Span,
-    /// Chunks of one file uploaded at a time
+    pub retry_backoff_max: HumanDuration,
+    /// Concurrent chunk uploads per file
     #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 4, global = true,
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel_uploads: u16,
-    /// Chunks of one file downloaded at a time
+    /// Concurrent chunk downloads per file
     #[arg(long, env = "DFS_PARALLEL_DOWNLOADS", value_name = "COUNT", default_value_t = 4, global = true,
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel_downloads: u16,
-    /// Bytes read from or written to a local file at a time (4K to 4M)
+    /// Buffer size for local file I/O (4K to 4M)
     #[arg(long, env = "DFS_FRAME_SIZE", value_name = "SIZE", default_value = "1M", global = true,
           value_parser = parse_frame_size)]
     pub frame_size: ByteSize,
@@ -86,7 +86,7 @@ pub struct ClientArgs {
     #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", default_value = "256M", global = true,
           value_parser = parse_memory)]
     pub memory: ByteSize,
-    /// Largest read-ahead of one open file
+    /// Maximum read-ahead per open file
     #[arg(
         long,
         env = "DFS_READ_AHEAD",
@@ -95,13 +95,13 @@ pub struct ClientArgs {
         global = true
     )]
     pub read_ahead: ByteSize,
-    /// Name of this host as it appears in the addresses of storage nodes; storage nodes on it are preferred
+    /// This host's name in storage node addresses; local storage nodes are preferred
     #[arg(long, env = "DFS_LOCAL_HOST", value_name = "HOST", global = true)]
     pub local_host: Option<String>,
 }
 
 impl ClientArgs {
-    /// The options these arguments ask for. `description` is what the administrator sees.
+    /// Converts the flags to [`Options`]. `description` identifies this client to administrators.
     #[must_use]
     pub fn options(&self, description: impl Into<String>) -> Options {
         Options {
@@ -110,7 +110,7 @@ impl ClientArgs {
             deadline: self.deadline.0,
             rpc_timeout: self.rpc_timeout.0,
             connect_timeout: self.connect_timeout.0,
-            retry: Policy {
+            retry: BackoffPolicy {
                 initial: self.retry_backoff_min.0,
                 max: self.retry_backoff_max.0.max(self.retry_backoff_min.0),
             },
@@ -146,7 +146,7 @@ fn parse_memory(text: &str) -> Result<ByteSize, String> {
     let size: ByteSize = text
         .parse()
         .map_err(|error: dfs_common::units::ParseUnitError| error.to_string())?;
-    // Less than four chunks of the default size leaves no room for a pipeline.
+    // Pipelining needs room for at least four chunks of the default size.
     if size.0 >= 16 << 20 {
         Ok(size)
     } else {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_options() {
+    fn flag_defaults_match_options() {
         let parsed = parse(&["--meta", "a:1,b:2"]).expect("parses");
         let expected = Options {
             description: "test".into(),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_values_are_named() {
+    fn errors_name_the_invalid_value() {
         for (flag, value) in [
             ("--meta", "nonsense"),
             ("--frame-size", "1K"),

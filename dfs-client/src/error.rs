@@ -56,8 +56,8 @@ impl Error {
 
     /// Prepends the operation and its object to the message.
     #[must_use]
-    pub(crate) fn context(mut self, what: &str) -> Self {
-        self.message = format!("{what}: {}", self.message);
+    pub(crate) fn context(mut self, operation: &str) -> Self {
+        self.message = format!("{operation}: {}", self.message);
         self
     }
 

@@ -1,4 +1,4 @@
-//! Whole files.
+//! Opening and listing files.
 
 use std::sync::Arc;
 
@@ -9,25 +9,25 @@ use dfs_proto::{
 };
 
 use crate::{
-    Created, Dfs, Error, FilePage, ListedFile, Reader, Writer,
-    cluster::{Opened, metadata},
-    meta::attr,
-    write::Start,
+    CreatedFile, Client, Error, FilePage, ListedFile, FileReader, FileWriter,
+    meta_client::{LeaseGuard, metadata},
+    namespace::attr,
+    write::WriterInit,
 };
 
-impl Dfs {
-    /// Files whose path starts with `prefix`, in byte order of their paths: at most `limit` files after the path
-    /// `after` (empty: from the start).
+impl Client {
+    /// Lists up to `limit` files whose path starts with `prefix`, in byte order of their paths,
+    /// starting after the path `after` (empty for the first page).
     ///
     /// # Errors
-    /// No answer within the deadline.
+    /// The deadline expired.
     pub async fn list_files(
         &self,
         prefix: &[u8],
         after: &[u8],
         limit: u32,
     ) -> Result<FilePage, Error> {
-        let what = || format!("listing files \"{}*\"", prefix.escape_ascii());
+        let operation = || format!("list files \"{}*\"", prefix.escape_ascii());
         let prefix = prefix.to_vec().into();
         let after = after.to_vec().into();
         let request = v1::ListFilesRequest {
@@ -36,9 +36,9 @@ impl Dfs {
             limit,
         };
         let page = self
-            .shared
-            .cluster
-            .call(&what, request, |c, q| async move {
+            .inner
+            .meta
+            .call(&operation, request, |c, q| async move {
                 metadata(c).list_files(q).await
             })
             .await?;
@@ -54,14 +54,16 @@ impl Dfs {
         })
     }
 
-    /// Layout of the published version of a file, with the addresses of the nodes in it.
+    /// Returns the attributes and layout of a file's committed version, and the addresses of the
+    /// nodes in that layout.
     ///
     /// # Errors
-    /// `NotFound`, also if the file was never published; `IsDirectory`; no answer within the deadline.
+    /// `NotFound` (also if the file has never been committed), `IsDirectory`, or the deadline
+    /// expired.
     pub async fn layout(&self, ino: InodeId) -> Result<(Attr, Layout, Vec<NodeAddress>), Error> {
         let by = v1::get_file_request::By::Ino(ino.0);
         let (known, layout, nodes) = self
-            .get_file(by, &|| format!("layout of inode {ino}"))
+            .get_file(by, &|| format!("get the layout of inode {ino}"))
             .await?;
         Ok((attr(known)?, layout, nodes))
     }
@@ -69,49 +71,49 @@ impl Dfs {
     async fn get_file(
         &self,
         by: v1::get_file_request::By,
-        what: &(dyn Fn() -> String + Sync),
+        operation: &(dyn Fn() -> String + Sync),
     ) -> Result<(Option<v1::Attr>, Layout, Vec<NodeAddress>), Error> {
         let request = v1::GetFileRequest { by: Some(by) };
-        let answer = self
-            .shared
-            .cluster
-            .call(what, request, |c, q| async move {
+        let response = self
+            .inner
+            .meta
+            .call(operation, request, |c, q| async move {
                 metadata(c).get_file(q).await
             })
             .await?;
-        let layout = answer
+        let layout = response
             .layout
-            .ok_or_else(|| Error::new(ErrorCode::NotFound, format!("{}: not published", what())))?;
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, format!("{}: not published", operation())))?;
         let (layout, nodes) = convert::layout(layout)?;
-        self.shared.nodes.learn(nodes.clone());
-        self.shared.locations.correct(&layout);
-        Ok((answer.attr, layout, nodes))
+        self.inner.storage.update_nodes(nodes.clone());
+        self.inner.locations.update_from(&layout);
+        Ok((response.attr, layout, nodes))
     }
 
-    /// Opens the published version of a file for reading.
+    /// Opens the committed version of a file for reading.
     ///
     /// # Errors
-    /// As [`Dfs::layout`].
-    pub async fn open_reader(&self, ino: InodeId) -> Result<Reader, Error> {
-        // The version will be pinned in the session, so there must be one.
-        self.shared.cluster.session().await?;
+    /// Same as [`Client::layout`].
+    pub async fn open_reader(&self, ino: InodeId) -> Result<FileReader, Error> {
+        // Pinning the version requires a session.
+        self.inner.meta.session().await?;
         let (attr, layout, _) = self.layout(ino).await?;
         let layout = Arc::new(layout);
         Ok(self.reader(attr, layout))
     }
 
-    /// Opens a version that somebody has open, whether it is the published one or not. If its file has no name any
-    /// more, only the caller still knows the attributes: `last` provides all of them except the size.
+    /// Opens a specific version, which need not be the current one as long as some client has it
+    /// pinned. If the file has been unlinked, `last` supplies all attributes except the size.
     ///
     /// # Errors
-    /// `Stale` if the version was deleted; no answer within the deadline.
-    pub async fn open_version(&self, file_id: FileId, last: Attr) -> Result<Reader, Error> {
-        self.shared.cluster.session().await?;
-        // Pinned before the call, so that the version cannot be deleted in between.
+    /// `VersionDeleted` if the version has been deleted, or the deadline expired.
+    pub async fn open_version(&self, file_id: FileId, last: Attr) -> Result<FileReader, Error> {
+        self.inner.meta.session().await?;
+        // Pin first, so that the version cannot be deleted during the call.
         let _pin = self.pin(file_id);
         let by = v1::get_file_request::By::FileId(convert::id_bytes(file_id.as_bytes()));
         let (known, layout, _) = self
-            .get_file(by, &|| format!("layout of version {file_id}"))
+            .get_file(by, &|| format!("get the layout of version {file_id}"))
             .await?;
         let layout = Arc::new(layout);
         let attr = known.map_or_else(
@@ -126,23 +128,23 @@ impl Dfs {
         Ok(self.reader(attr, layout))
     }
 
-    /// Keeps a version that this client or the previous process has open.
+    /// Pins a version that this client or the previous process has open, so that it is not deleted.
     #[must_use]
-    pub fn pin(&self, file_id: FileId) -> crate::Pin {
-        self.shared.cluster.sessions.pin(file_id)
+    pub fn pin(&self, file_id: FileId) -> crate::VersionPin {
+        self.inner.meta.sessions.pin(file_id)
     }
 
-    fn reader(&self, attr: Attr, layout: Arc<Layout>) -> Reader {
-        let pin = self.shared.cluster.sessions.pin(layout.file_id());
-        Reader::new(self.shared.clone(), attr, layout, pin)
+    fn reader(&self, attr: Attr, layout: Arc<Layout>) -> FileReader {
+        let pin = self.inner.meta.sessions.pin(layout.file_id());
+        FileReader::new(self.inner.clone(), attr, layout, pin)
     }
 
-    /// Returns a writer for the pending version that [`Dfs::create`] opened.
+    /// Returns a writer for the write lease that [`Client::create`] acquired.
     ///
     /// # Errors
-    /// `InvalidArgument` if the file existed (use [`Dfs::open_writer`]); `SessionExpired` if the session has ended
-    /// since.
-    pub async fn open_new_writer(&self, created: &Created) -> Result<Writer, Error> {
+    /// `InvalidArgument` if the file already existed (use [`Client::open_writer`]), or
+    /// `SessionExpired` if the lease's session has expired.
+    pub async fn open_new_writer(&self, created: &CreatedFile) -> Result<FileWriter, Error> {
         let Some(file_id) = created.file_id else {
             let message = format!(
                 "inode {} existed: it has no new pending version",
@@ -150,7 +152,7 @@ impl Dfs {
             );
             return Err(Error::new(ErrorCode::InvalidArgument, message));
         };
-        let session = self.shared.cluster.session().await?;
+        let session = self.inner.meta.session().await?;
         if session.id != created.session {
             let message = format!(
                 "inode {}: the session in which it was created has ended",
@@ -158,59 +160,59 @@ impl Dfs {
             );
             return Err(Error::new(ErrorCode::SessionExpired, message));
         }
-        let start = Start {
+        let start = WriterInit {
             session,
             file_id,
             attr: created.attr.clone(),
             base: None,
-            published: false,
+            committed: false,
         };
-        Ok(Writer::new(
-            self.shared.clone(),
+        Ok(FileWriter::new(
+            self.inner.clone(),
             self.settings().chunk_size,
             start,
         ))
     }
 
-    /// Opens a new version of an existing file for writing. It starts with the published content, or empty with
-    /// `truncate`.
+    /// Opens an existing file for writing. The writer starts with the committed content, or empty
+    /// if `truncate` is set.
     ///
     /// # Errors
-    /// `NotFound`, `IsDirectory`; no answer within the deadline.
-    pub async fn open_writer(&self, ino: InodeId, truncate: bool) -> Result<Writer, Error> {
-        let what = format!("opening inode {ino} for writing");
-        let op = |draw| Op::OpenWrite(v1::OpenWrite { ino: ino.0, draw });
-        let (answer, opened) = self.shared.cluster.open_pending(None, what, op).await?;
-        self.start_writer(opened, attr(answer.attr)?, truncate)
+    /// `NotFound`, `IsDirectory`, or the deadline expired.
+    pub async fn open_writer(&self, ino: InodeId, truncate: bool) -> Result<FileWriter, Error> {
+        let operation = format!("open inode {ino} for writing");
+        let op = |draw| Op::OpenWrite(v1::OpenWrite { ino: ino.0, nonce: draw });
+        let (response, opened) = self.inner.meta.acquire_lease(None, operation, op).await?;
+        self.start_writer(opened, attr(response.attr)?, truncate)
             .await
     }
 
     async fn start_writer(
         &self,
-        opened: Opened,
+        opened: LeaseGuard,
         mut attr: Attr,
         truncate: bool,
-    ) -> Result<Writer, Error> {
+    ) -> Result<FileWriter, Error> {
         let mut base = None;
         if !truncate && attr.size > 0 {
             let (current, layout, _) = self.layout(attr.ino).await?;
-            let pin = self.shared.cluster.sessions.pin(layout.file_id());
+            let pin = self.inner.meta.sessions.pin(layout.file_id());
             attr = current;
             base = Some((layout, pin));
         }
         let (session, file_id) = opened.claim_one()?;
-        // A file that was never published is deleted with its last pending version, so an empty one must be published
-        // too.
+        // A file that was never committed is deleted with its last write lease, so even an empty
+        // file needs a commit.
         let published = !truncate && attr.file_id.is_some();
-        let start = Start {
+        let start = WriterInit {
             session,
             file_id,
             attr,
             base,
-            published,
+            committed: published,
         };
-        Ok(Writer::new(
-            self.shared.clone(),
+        Ok(FileWriter::new(
+            self.inner.clone(),
             self.settings().chunk_size,
             start,
         ))

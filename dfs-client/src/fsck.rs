@@ -1,11 +1,12 @@
-//! Compares the chunks that the storage nodes have with what the metadata says.
+//! Consistency check of the replicas on storage nodes against the metadata.
 //!
-//! A [`Fsck`] gets files and reports what is wrong with their chunks. It asks every node about every chunk, also the
-//! nodes that should not have it. It works on a limited number of chunks at a time, so memory does not grow with the
-//! tree, and gives up a node that does not answer for some seconds, so nothing hangs. Files, copies and nodes change
-//! during a check, which may take days. So every difference is checked a second time with fresh metadata, and a node
-//! that was given up is asked again after some minutes. What still differs is reported to the metadata, which starts
-//! the repair.
+//! [`Fsck`] queries every node for every chunk of the given files, including nodes that should not
+//! have a replica. It works on a bounded window of chunks, so memory does not grow with the tree,
+//! and skips a node that is unresponsive for a few seconds, so it never hangs.
+//!
+//! Files, replicas and nodes change during a check, which may take days. Every discrepancy is
+//! therefore rechecked against fresh metadata, and skipped nodes are retried after a few minutes.
+//! Confirmed discrepancies are reported to the leader, which schedules repair.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -24,7 +25,7 @@ use dfs_common::{
 };
 use dfs_proto::{
     convert,
-    status::{RpcError, within},
+    status::{RpcError, with_timeout},
     transport, v1,
     v1::storage_service_client::StorageServiceClient,
 };
@@ -33,149 +34,149 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
 use tonic::transport::Channel;
 
-use crate::{Dfs, Error, chunk, cluster::metadata};
+use crate::{Client, Error, chunk, meta_client::metadata};
 
-/// Chunks that are checked at the same time.
+/// Number of chunks checked at a time.
 const WINDOW_CHUNKS: usize = 4096;
-/// Chunks in one call.
+/// Maximum number of chunks per `StatChunks` RPC.
 const STAT_MAX: usize = 1024;
-/// Chunks that one node verifies at the same time: with two, its disk stays busy while an answer travels.
+/// Concurrent verifications per node. Two keep the disk busy while a response is in transit.
 const VERIFY_PARALLEL: usize = 2;
-/// After this time without an answer a node is given up. Until then it may be restarting. A dead node is asked only
-/// once.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this time a node that was given up is asked again, and the nodes are listed again. A node that hangs holds up
-/// the check for up to half a minute each time.
-const RENEW_AFTER: Duration = Duration::from_secs(300);
-/// Pause before a node is asked again after a failure.
+/// A node is skipped after failing for this long, which is enough for a restart. A dead node is
+/// tried only once.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which skipped nodes are retried and the node list is refreshed. A hung node stalls
+/// the check for up to 30 s each time.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// Delay before a failed request to a node is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Layouts requested at the same time.
+/// Maximum number of concurrent layout requests.
 const LAYOUTS_PARALLEL: usize = 16;
-/// How long the last copy of a chunk that was just written may take to be recorded.
-const ARRIVAL: Duration = Duration::from_millis(500);
+/// Grace period for the last replica ack of a newly written chunk to reach the metadata.
+const REPLICA_ACK_GRACE: Duration = Duration::from_millis(500);
 
-/// A storage node that takes part in the check.
+/// A storage node being checked.
 #[derive(Debug)]
-struct Asked {
+struct NodeProbe {
     id: NodeId,
     name: String,
     state: NodeState,
     channel: Channel,
-    heard: Arc<Mutex<Heard>>,
+    liveness: Arc<Mutex<NodeLiveness>>,
 }
 
-/// What was heard of a node since the check began.
+/// The responsiveness of a node since the check started.
 #[derive(Debug, Default)]
-struct Heard {
-    /// Start of the current series of failures.
-    silent_since: Option<Instant>,
-    /// When it was last given up.
-    given_up: Option<Instant>,
-    /// Why some question was not answered. It stays once the node was given up, because other questions were skipped.
+struct NodeLiveness {
+    /// Start of the current run of failures.
+    failing_since: Option<Instant>,
+    /// When the node was last marked as skipped.
+    skipped_at: Option<Instant>,
+    /// The last error. Kept once the node has been skipped, because its results are then
+    /// incomplete.
     error: Option<String>,
-    /// Duration of its last successful call.
-    answer: Option<Duration>,
-    /// The oldest time at which one of its copies was verified, nanoseconds since the Unix epoch; 0 if one was never
-    /// verified.
+    /// Latency of the last successful RPC.
+    latency: Option<Duration>,
+    /// Oldest verification time among the node's replicas, in nanoseconds since the Unix epoch; 0
+    /// if one has never been verified.
     verified_ns: Option<i64>,
 }
 
-impl Heard {
-    fn is_given_up(&self, now: Instant) -> bool {
-        self.given_up
-            .is_some_and(|since| now.saturating_duration_since(since) < RENEW_AFTER)
+impl NodeLiveness {
+    fn is_skipped(&self, now: Instant) -> bool {
+        self.skipped_at
+            .is_some_and(|since| now.saturating_duration_since(since) < REFRESH_INTERVAL)
     }
 
-    fn answered(&mut self, now: Instant) {
-        if self.is_given_up(now) {
-            return; // a late answer: the node stays given up for a while
+    fn record_success(&mut self, now: Instant) {
+        if self.is_skipped(now) {
+            return; // A late response does not end the skip period.
         }
-        self.silent_since = None;
-        if self.given_up.is_none() {
+        self.failing_since = None;
+        if self.skipped_at.is_none() {
             self.error = None;
         }
     }
 
-    /// Notes a failure. Returns whether the node may be asked again.
-    fn failed(&mut self, error: &RpcError, is_dead: bool, now: Instant) -> bool {
+    /// Records a failure and returns whether the request may be retried.
+    fn record_failure(&mut self, error: &RpcError, is_dead: bool, now: Instant) -> bool {
         self.error = Some(error.message.clone());
-        let since = *self.silent_since.get_or_insert(now);
-        let is_over = is_dead || now.saturating_duration_since(since) >= ANSWER_TIMEOUT;
+        let since = *self.failing_since.get_or_insert(now);
+        let is_over = is_dead || now.saturating_duration_since(since) >= UNRESPONSIVE_TIMEOUT;
         if is_over {
-            self.given_up = Some(now);
+            self.skipped_at = Some(now);
         }
         !is_over
     }
 }
 
-impl Asked {
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock()
+impl NodeProbe {
+    fn liveness(&self) -> MutexGuard<'_, NodeLiveness> {
+        self.liveness.lock()
     }
 
-    fn is_given_up(&self) -> bool {
-        self.heard().is_given_up(Instant::now())
+    fn is_skipped(&self) -> bool {
+        self.liveness().is_skipped(Instant::now())
     }
 
-    fn note_verified(&self, answer: &v1::StatChunksResponse) {
-        // Older nodes do not send these times.
-        let times = answer
+    fn record_verified(&self, response: &v1::StatChunksResponse) {
+        // A missing timestamp counts as never verified.
+        let times = response
             .verified_ns
             .iter()
             .copied()
             .chain(std::iter::repeat(0));
-        let oldest = answer
+        let oldest = response
             .present
             .iter()
             .zip(times)
             .filter(|(present, _)| **present)
             .map(|(_, ns)| ns)
             .min();
-        let mut heard = self.heard();
-        heard.verified_ns = heard.verified_ns.into_iter().chain(oldest).min();
+        let mut liveness = self.liveness();
+        liveness.verified_ns = liveness.verified_ns.into_iter().chain(oldest).min();
     }
 
-    /// Notes a failure. Waits for the next attempt, unless the node is given up.
-    async fn failed(&self, error: &RpcError) {
+    /// Records a failure and waits for the retry delay, unless the node is now skipped.
+    async fn record_failure(&self, error: &RpcError) {
         let again = self
-            .heard()
-            .failed(error, self.state == NodeState::Dead, Instant::now());
+            .liveness()
+            .record_failure(error, self.state == NodeState::Dead, Instant::now());
         if again {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }
 
-/// The storage nodes at some time, and how many copies were wanted.
+/// A snapshot of the storage nodes and the replication factor.
 #[derive(Debug)]
-struct List {
-    nodes: Vec<Asked>,
-    /// Dead nodes whose address belongs to a newer node, so that nobody can answer for them.
-    gone: Vec<NodeId>,
-    /// Copies that each chunk should have.
-    wanted: usize,
+struct NodeList {
+    nodes: Vec<NodeProbe>,
+    /// Dead nodes whose address now belongs to a newer node, so that they cannot be queried.
+    replaced: Vec<NodeId>,
+    /// Target number of replicas per chunk.
+    replication: usize,
     since: Instant,
 }
 
-impl List {
-    /// The nodes in `status`. What was heard of those in `before` is kept.
+impl NodeList {
+    /// Builds the list from `status`, carrying over each node's liveness from `before`.
     fn new(
-        dfs: &Dfs,
+        dfs: &Client,
         status: &v1::ClusterStatusResponse,
         before: Option<&Self>,
     ) -> Result<Self, Error> {
-        let wanted = status
+        let replication = status
             .detector
             .map_or(1, |settings| settings.replication as usize);
         let mut list = Self {
             nodes: Vec::new(),
-            gone: Vec::new(),
-            wanted,
+            replaced: Vec::new(),
+            replication,
             since: Instant::now(),
         };
-        // A node that got an empty disk returns as a new node with the same address, and nobody can answer for the old
-        // one.
-        let is_followed = |node: &v1::NodeStatus| {
+        // A node whose disk was replaced registers as a new node at the same address.
+        let is_replaced = |node: &v1::NodeStatus| {
             let other = |other: &&v1::NodeStatus| {
                 other.address == node.address && other.node_id > node.node_id
             };
@@ -187,8 +188,8 @@ impl List {
             if state == NodeState::Decommissioned {
                 continue;
             }
-            if state == NodeState::Dead && is_followed(node) {
-                list.gone.push(id);
+            if state == NodeState::Dead && is_replaced(node) {
+                list.replaced.push(id);
                 continue;
             }
             let channel = transport::connect(&node.address, dfs.options().connect_timeout)
@@ -198,77 +199,79 @@ impl List {
                         format!("node {}: {error}", node.name),
                     )
                 })?;
-            let known = before.and_then(|before| before.nodes.iter().find(|asked| asked.id == id));
-            let heard = known.map(|asked| asked.heard.clone()).unwrap_or_default();
-            list.nodes.push(Asked {
+            let known = before.and_then(|before| before.nodes.iter().find(|probe| probe.id == id));
+            let liveness = known.map(|probe| probe.liveness.clone()).unwrap_or_default();
+            list.nodes.push(NodeProbe {
                 id,
                 name: node.name.clone(),
                 state,
                 channel,
-                heard,
+                liveness,
             });
         }
         Ok(list)
     }
 
     fn has(&self, node: NodeId) -> bool {
-        self.gone.contains(&node) || self.nodes.iter().any(|asked| asked.id == node)
+        self.replaced.contains(&node) || self.nodes.iter().any(|probe| probe.id == node)
     }
 }
 
-/// A check of files, see the module documentation.
+/// A consistency check of files. See the [module documentation](self).
 pub struct Fsck {
-    dfs: Dfs,
+    dfs: Client,
     cluster_id: Bytes,
     verify: bool,
-    list: Mutex<Arc<List>>,
-    /// Whether a chunk still lacked a copy at the second look.
+    list: Mutex<Arc<NodeList>>,
+    /// Set once a chunk is still under-replicated when it is rechecked.
     is_degraded: AtomicBool,
 }
 
 /// A file to check.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Subject {
+pub struct FsckTarget {
     /// Path from the root without a leading slash.
     pub path: Vec<u8>,
     /// Inode of the file.
     pub ino: InodeId,
 }
 
-/// State of a chunk.
+/// Replication health of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ChunkHealth {
-    /// As many good copies as the cluster wants.
+    /// The chunk has the target number of good replicas.
     Full,
-    /// At least one good copy; the missing ones may be on nodes that are alive but did not answer.
-    Unsure,
-    /// At least one good copy, but fewer than the cluster wants.
+    /// At least one good replica; the rest may be on live nodes that did not respond.
+    Unconfirmed,
+    /// At least one good replica, but fewer than the target.
     UnderReplicated,
-    /// No good copy was found, but nodes that should have one did not answer, or unrecorded copies were not verified.
+    /// No good replica was found, but some replicas are on unresponsive nodes, or are unrecorded
+    /// and were not verified.
     Unknown,
-    /// No node has a good copy.
+    /// No node has a good replica.
     Lost,
 }
 
 /// A chunk with a problem.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Finding {
+pub struct ChunkFinding {
     /// Index of the chunk in the file.
     pub index: u64,
     /// Id of the chunk.
     pub chunk: ChunkId,
-    /// State of the chunk.
+    /// Replication health of the chunk.
     pub health: ChunkHealth,
-    /// Nodes with a good copy: verified, or without verification a recorded copy that exists. An unrecorded and
-    /// unverified copy does not count, since it may have been removed from the metadata because it is corrupt.
+    /// Nodes with a good replica: a verified one or, without verification, a recorded one that
+    /// exists. An unrecorded, unverified replica does not count, because it may have been removed
+    /// from the metadata for being corrupt.
     pub good: Vec<NodeId>,
-    /// Nodes that should have a copy but do not.
+    /// Nodes that should have a replica but do not.
     pub missing: Vec<NodeId>,
-    /// Nodes with a corrupt copy.
+    /// Nodes with a corrupt replica.
     pub corrupt: Vec<NodeId>,
-    /// Nodes that should have a copy but did not answer.
-    pub not_asked: Vec<NodeId>,
-    /// Nodes with a copy that the metadata does not know.
+    /// Nodes that should have a replica but did not respond.
+    pub unreachable: Vec<NodeId>,
+    /// Nodes with a replica that is not recorded in the metadata.
     pub unrecorded: Vec<NodeId>,
 }
 
@@ -278,51 +281,51 @@ pub struct FileFindings {
     /// Path from the root without a leading slash.
     pub path: Vec<u8>,
     /// Chunks with a problem.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ChunkFinding>,
 }
 
-/// Amount of work done.
+/// Progress counters of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Looked {
+pub struct FsckStats {
     /// Number of files.
     pub files: u64,
     /// Number of chunks, not counting holes.
     pub chunks: u64,
-    /// Number of good copies.
-    pub copies: u64,
-    /// Bytes of the chunks, counting one copy of each.
+    /// Number of good replicas.
+    pub replicas: u64,
+    /// Total size of the chunks in bytes, not counting replication.
     pub bytes: u64,
 }
 
 /// A chunk to check.
 #[derive(Clone, Debug)]
-struct Slot {
+struct FileChunk {
     file: usize,
     index: u64,
     chunk: ChunkRef,
 }
 
-/// The answers of all nodes about a set of chunks.
+/// The responses of all nodes for a set of chunks.
 #[derive(Debug, Default)]
-struct Answers {
+struct StatResults {
     present: HashMap<ChunkId, Vec<NodeId>>,
     corrupt: HashMap<ChunkId, Vec<NodeId>>,
-    silent: BTreeSet<NodeId>,
-    /// Silent nodes that are not dead: their copies still count.
-    away: BTreeSet<NodeId>,
-    /// Silent nodes that never return, because others have replaced them.
-    gone: BTreeSet<NodeId>,
+    unresponsive: BTreeSet<NodeId>,
+    /// Unresponsive nodes that are not dead, so their replicas still count.
+    not_dead: BTreeSet<NodeId>,
+    /// Unresponsive nodes that have been replaced and will never return.
+    replaced: BTreeSet<NodeId>,
 }
 
 impl Fsck {
-    /// Prepares a check. With `verify` the nodes read every byte of their copies, otherwise they only report which
-    /// chunks they have.
+    /// Prepares a check. With `verify`, nodes read and checksum every replica; otherwise they only
+    /// report which replicas exist.
     ///
     /// # Errors
-    /// No leader answers within the deadline.
-    pub async fn new(dfs: &Dfs, verify: bool) -> Result<Self, Error> {
+    /// The leader does not respond before the deadline.
+    pub async fn new(dfs: &Client, verify: bool) -> Result<Self, Error> {
         let status = dfs.cluster_status().await?;
-        let list = Mutex::new(Arc::new(List::new(dfs, &status, None)?));
+        let list = Mutex::new(Arc::new(NodeList::new(dfs, &status, None)?));
         let is_degraded = AtomicBool::new(false);
         Ok(Self {
             dfs: dfs.clone(),
@@ -333,42 +336,42 @@ impl Fsck {
         })
     }
 
-    fn list(&self) -> Arc<List> {
+    fn list(&self) -> Arc<NodeList> {
         self.list.lock().clone()
     }
 
-    /// Lists the nodes again.
-    async fn renew(&self) -> Result<Arc<List>, Error> {
+    /// Refreshes the node list.
+    async fn refresh_nodes(&self) -> Result<Arc<NodeList>, Error> {
         let status = self.dfs.cluster_status().await?;
-        let list = Arc::new(List::new(&self.dfs, &status, Some(&self.list()))?);
+        let list = Arc::new(NodeList::new(&self.dfs, &status, Some(&self.list()))?);
         *self.list.lock() = list.clone();
         Ok(list)
     }
 
-    /// Whether the nodes verify their copies. Otherwise a copy counts as good if it exists.
+    /// Returns whether replicas are verified. If not, a replica counts as good if it exists.
     #[must_use]
     pub fn verifies(&self) -> bool {
         self.verify
     }
 
-    /// Number of copies that each chunk should have.
+    /// Returns the target number of replicas per chunk.
     #[must_use]
-    pub fn wanted(&self) -> usize {
-        self.list().wanted
+    pub fn replication(&self) -> usize {
+        self.list().replication
     }
 
-    /// Name of a node, or its number if it is unknown.
+    /// Returns the name of a node, or its id if the node is unknown.
     #[must_use]
     pub fn name(&self, node: NodeId) -> String {
         let list = self.list();
-        let known = list.nodes.iter().find(|asked| asked.id == node);
-        known.map_or_else(|| format!("node {node}"), |asked| asked.name.clone())
+        let known = list.nodes.iter().find(|probe| probe.id == node);
+        known.map_or_else(|| format!("node {node}"), |probe| probe.name.clone())
     }
 
-    /// Nodes that have not answered every question: name, state, and error.
+    /// Returns the name, state and last error of each node whose results are incomplete.
     #[must_use]
-    pub fn not_asked(&self) -> Vec<(String, NodeState, String)> {
-        let error = |node: &Asked| node.heard().error.clone();
+    pub fn unreachable(&self) -> Vec<(String, NodeState, String)> {
+        let error = |node: &NodeProbe| node.liveness().error.clone();
         self.list()
             .nodes
             .iter()
@@ -376,10 +379,10 @@ impl Fsck {
             .collect()
     }
 
-    /// Duration of the last successful query about chunks, for each node.
+    /// Returns the latency of each node's last successful `StatChunks` RPC.
     #[must_use]
-    pub fn answer_times(&self) -> Vec<(NodeId, Duration)> {
-        let time = |node: &Asked| node.heard().answer;
+    pub fn stat_latencies(&self) -> Vec<(NodeId, Duration)> {
+        let time = |node: &NodeProbe| node.liveness().latency;
         self.list()
             .nodes
             .iter()
@@ -387,30 +390,30 @@ impl Fsck {
             .collect()
     }
 
-    /// Measures how long each node takes to send, or to fail to send, one random block of the file: this is what a
-    /// reader waits for. Nodes that did not answer before are left out.
+    /// Measures how long each node takes to serve, or fail to serve, one random block of the file.
+    /// Dead and skipped nodes are omitted.
     ///
     /// # Errors
-    /// Metadata does not answer within the deadline.
-    pub async fn read_times(&self, layout: &Layout) -> Result<Vec<(NodeId, Duration)>, Error> {
-        let shared = &self.dfs.shared;
-        let (cluster_id, _) = shared.known().await?;
+    /// The leader does not respond before the deadline.
+    pub async fn read_latencies(&self, layout: &Layout) -> Result<Vec<(NodeId, Duration)>, Error> {
+        let shared = &self.dfs.inner;
+        let (cluster_id, _) = shared.cluster_info().await?;
         let Layout::Replicated { chunks, .. } = layout;
         let list = self.list();
         let answering = list
             .nodes
             .iter()
-            .filter(|asked| asked.state != NodeState::Dead && !asked.is_given_up());
-        let times = answering.map(async |asked| {
-            let node = shared.nodes.get(asked.id)?;
+            .filter(|probe| probe.state != NodeState::Dead && !probe.is_skipped());
+        let times = answering.map(async |probe| {
+            let node = shared.storage.get(probe.id)?;
             let held: Vec<_> = chunks
                 .iter()
-                .filter(|chunk| chunk.replicas.contains(&asked.id))
+                .filter(|chunk| chunk.replicas.contains(&probe.id))
                 .collect();
             let mut took = Duration::ZERO;
-            // Two rounds, because the first one may include the time to connect.
+            // Two rounds, because the first may include connection setup.
             for _ in 0..2 {
-                // A different block each time, because the node has cached the last one.
+                // Pick a different block each round to avoid the node's page cache.
                 let chunk = held.choose(&mut rand::rng())?;
                 let block = rand::rng().random_range(0..checksum::block_count(chunk.length.into()));
                 let offset = u32::try_from(block * BLOCK_BYTES).ok()?;
@@ -418,15 +421,15 @@ impl Fsck {
                 let timeout = self.dfs.options().rpc_timeout;
                 let begun = Instant::now();
                 let got =
-                    chunk::get(&shared.nodes, &node, cluster_id, chunk.id, range, timeout).await;
+                    chunk::get(&shared.storage, &node, cluster_id, chunk.id, range, timeout).await;
                 took = begun.elapsed();
                 if let Err(error) = got {
-                    // Problems of a copy are found by the check itself, not here.
-                    tracing::debug!(node = %asked.id, %error, "a block could not be read");
+                    // Bad replicas are reported by the check itself.
+                    tracing::debug!(node = %probe.id, %error, "cannot read a block");
                     break;
                 }
             }
-            Some((asked.id, took))
+            Some((probe.id, took))
         });
         Ok(futures::future::join_all(times)
             .await
@@ -435,11 +438,12 @@ impl Fsck {
             .collect())
     }
 
-    /// Since when each node knows that all of the checked copies are good, in nanoseconds since the Unix epoch by the
-    /// node's clock; 0 if its scrub has not reached one of them yet. Nodes without a copy are left out.
+    /// Returns, for each node, the oldest verification time among its checked replicas, in
+    /// nanoseconds since the Unix epoch by the node's clock. 0 means that a replica has not been
+    /// scrubbed yet. Nodes without replicas are omitted.
     #[must_use]
     pub fn verified(&self) -> Vec<(NodeId, i64)> {
-        let since = |node: &Asked| node.heard().verified_ns;
+        let since = |node: &NodeProbe| node.liveness().verified_ns;
         self.list()
             .nodes
             .iter()
@@ -447,32 +451,33 @@ impl Fsck {
             .collect()
     }
 
-    /// Checks files and returns those with problems. Missing and corrupt copies are reported to the metadata. Files
-    /// that were deleted in the meantime are skipped. `progress` gets the work done since its last call.
+    /// Checks `files` and returns those with problems. Missing and corrupt replicas are reported to
+    /// the leader. Files deleted during the check are skipped. `progress` receives the work done
+    /// since its previous call.
     ///
     /// # Errors
-    /// The metadata does not answer within the deadline. If a storage node does not answer, that is a finding and not
-    /// an error.
+    /// The leader does not respond before the deadline. An unresponsive storage node is a finding,
+    /// not an error.
     pub async fn check(
         &self,
-        files: &[Subject],
-        mut progress: impl FnMut(Looked),
+        files: &[FsckTarget],
+        mut progress: impl FnMut(FsckStats),
     ) -> Result<Vec<FileFindings>, Error> {
-        let mut found: BTreeMap<usize, Vec<Finding>> = BTreeMap::new();
-        let mut window: Vec<Slot> = Vec::new();
+        let mut found: BTreeMap<usize, Vec<ChunkFinding>> = BTreeMap::new();
+        let mut window: Vec<FileChunk> = Vec::new();
         let mut layouts = stream::iter(files.iter().enumerate())
-            .map(async |(file, subject)| (file, self.layout(subject.ino).await))
+            .map(async |(file, target)| (file, self.layout(target.ino).await))
             .buffered(LAYOUTS_PARALLEL);
         while let Some((file, layout)) = layouts.next().await {
             let Some(Layout::Replicated { chunks, .. }) = layout? else {
                 continue;
             };
-            progress(Looked {
+            progress(FsckStats {
                 files: 1,
-                ..Looked::default()
+                ..FsckStats::default()
             });
             for (index, chunk) in (0..).zip(chunks).filter(|(_, chunk)| !chunk.is_hole()) {
-                window.push(Slot { file, index, chunk });
+                window.push(FileChunk { file, index, chunk });
                 if window.len() == WINDOW_CHUNKS {
                     self.check_window(
                         files,
@@ -486,68 +491,68 @@ impl Fsck {
         }
         self.check_window(files, window, &mut found, &mut progress)
             .await?;
-        let named = |(file, findings): (usize, Vec<Finding>)| FileFindings {
+        let named = |(file, findings): (usize, Vec<ChunkFinding>)| FileFindings {
             path: files[file].path.clone(),
             findings,
         };
         Ok(found.into_iter().map(named).collect())
     }
 
-    /// The published content; `None` if there is none, or the file was deleted.
+    /// Returns the committed layout, or `None` if the file has none or has been deleted.
     async fn layout(&self, ino: InodeId) -> Result<Option<Layout>, Error> {
         match self.dfs.layout(ino).await {
             Ok((_, layout, _)) => Ok(Some(layout)),
-            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::Stale) => Ok(None),
+            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::VersionDeleted) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     async fn check_window(
         &self,
-        files: &[Subject],
-        window: Vec<Slot>,
-        found: &mut BTreeMap<usize, Vec<Finding>>,
-        progress: &mut impl FnMut(Looked),
+        files: &[FsckTarget],
+        window: Vec<FileChunk>,
+        found: &mut BTreeMap<usize, Vec<ChunkFinding>>,
+        progress: &mut impl FnMut(FsckStats),
     ) -> Result<(), Error> {
         if window.is_empty() {
             return Ok(());
         }
         let mut list = self.list();
-        let mut copies = window.iter().flat_map(|slot| slot.chunk.replicas.iter());
-        if list.since.elapsed() >= RENEW_AFTER || !copies.all(|node| list.has(*node)) {
-            list = self.renew().await?;
+        let mut replicas = window.iter().flat_map(|slot| slot.chunk.replicas.iter());
+        if list.since.elapsed() >= REFRESH_INTERVAL || !replicas.all(|node| list.has(*node)) {
+            list = self.refresh_nodes().await?;
         }
-        let answers = self.ask(&list, &window).await;
-        let first = window.iter().map(|slot| (slot, self.judge(slot, &answers)));
-        let (suspicious, calm): (Vec<_>, Vec<_>) = first
-            .partition(|(slot, finding)| finding.is_fault() || self.may_be_arriving(slot, finding));
+        let results = self.query_nodes(&list, &window).await;
+        let first = window.iter().map(|slot| (slot, self.evaluate(slot, &results)));
+        let (suspicious, settled): (Vec<_>, Vec<_>) = first
+            .partition(|(slot, finding)| finding.is_fault() || self.may_await_replica_ack(slot, finding));
         if suspicious
             .iter()
-            .any(|(slot, finding)| self.may_be_arriving(slot, finding))
+            .any(|(slot, finding)| self.may_await_replica_ack(slot, finding))
         {
-            tokio::time::sleep(ARRIVAL).await;
+            tokio::time::sleep(REPLICA_ACK_GRACE).await;
         }
-        let slots: Vec<&Slot> = suspicious.iter().map(|(slot, _)| *slot).collect();
+        let slots: Vec<&FileChunk> = suspicious.iter().map(|(slot, _)| *slot).collect();
         let again = self.refresh(files, &slots).await?;
         let second = if again.is_empty() {
-            Answers::default()
+            StatResults::default()
         } else {
-            self.ask(&*self.renew().await?, &again).await
+            self.query_nodes(&*self.refresh_nodes().await?, &again).await
         };
-        let mut findings: Vec<(usize, Finding)> = calm
+        let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()
             .map(|(slot, finding)| (slot.file, finding))
             .collect();
         for slot in &again {
-            let finding = self.judge(slot, &second);
-            let still_lacks_one = self.may_be_arriving(slot, &finding);
+            let finding = self.evaluate(slot, &second);
+            let still_lacks_one = self.may_await_replica_ack(slot, &finding);
             self.is_degraded
                 .fetch_or(still_lacks_one, Ordering::Relaxed);
             findings.push((slot.file, finding));
         }
         self.report(findings.iter().map(|(_, finding)| finding))
             .await?;
-        // A copy that was found corrupt is reported even if its node has dropped or replaced it in the meantime.
+        // Report a corrupt replica even if its node has since deleted or replaced it.
         let mut bad: HashMap<(usize, u64), Vec<NodeId>> = suspicious
             .into_iter()
             .map(|(slot, finding)| ((slot.file, slot.index), finding.corrupt))
@@ -563,12 +568,12 @@ impl Fsck {
                 .missing
                 .retain(|node| !finding.corrupt.contains(node));
         }
-        findings.retain(|(_, finding)| !finding.is_fine());
+        findings.retain(|(_, finding)| !finding.is_healthy());
         findings.sort_by_key(|(file, finding)| (*file, finding.index));
-        progress(Looked {
+        progress(FsckStats {
             files: 0,
             chunks: window.len() as u64,
-            copies: answers
+            replicas: results
                 .present
                 .values()
                 .map(|nodes| nodes.len() as u64)
@@ -581,8 +586,8 @@ impl Fsck {
         Ok(())
     }
 
-    /// The same chunks with fresh metadata. Those that their files no longer contain are left out.
-    async fn refresh(&self, files: &[Subject], slots: &[&Slot]) -> Result<Vec<Slot>, Error> {
+    /// Returns `slots` with fresh metadata, omitting chunks that are no longer part of their file.
+    async fn refresh(&self, files: &[FsckTarget], slots: &[&FileChunk]) -> Result<Vec<FileChunk>, Error> {
         let mut fresh = Vec::new();
         for of_file in slots.chunk_by(|a, b| a.file == b.file) {
             let Some(file) = of_file.first().map(|slot| slot.file) else {
@@ -597,7 +602,7 @@ impl Fsck {
                     .ok()
                     .and_then(|index| chunks.get(index));
                 if let Some(chunk) = now.filter(|chunk| chunk.id == slot.chunk.id) {
-                    fresh.push(Slot {
+                    fresh.push(FileChunk {
                         chunk: chunk.clone(),
                         ..(*slot).clone()
                     });
@@ -607,46 +612,47 @@ impl Fsck {
         Ok(fresh)
     }
 
-    async fn ask(&self, list: &List, window: &[Slot]) -> Answers {
+    async fn query_nodes(&self, list: &NodeList, window: &[FileChunk]) -> StatResults {
         let chunks: BTreeMap<ChunkId, [u8; 32]> = window
             .iter()
             .map(|slot| (slot.chunk.id, slot.chunk.sha256))
             .collect();
-        let said =
-            futures::future::join_all(list.nodes.iter().map(|node| self.ask_node(node, &chunks)))
+        let reported =
+            futures::future::join_all(list.nodes.iter().map(|node| self.query_node(node, &chunks)))
                 .await;
-        // Copies on these nodes count neither as present nor as missing: they stay recorded until the node is removed,
-        // but were replaced long ago.
-        let gone: BTreeSet<NodeId> = list.gone.iter().copied().collect();
-        let mut answers = Answers {
-            silent: gone.clone(),
-            gone,
-            ..Answers::default()
+        // Replicas on replaced nodes are neither present nor missing: they stay recorded until the
+        // node is removed, but were re-replicated long ago.
+        let replaced: BTreeSet<NodeId> = list.replaced.iter().copied().collect();
+        let mut results = StatResults {
+            unresponsive: replaced.clone(),
+            replaced,
+            ..StatResults::default()
         };
-        for (node, said) in list.nodes.iter().zip(said) {
-            let Some(said) = said else {
-                answers.silent.insert(node.id);
+        for (node, reported) in list.nodes.iter().zip(reported) {
+            let Some(reported) = reported else {
+                results.unresponsive.insert(node.id);
                 if node.state != NodeState::Dead {
-                    answers.away.insert(node.id);
+                    results.not_dead.insert(node.id);
                 }
                 continue;
             };
-            for (chunk, good) in said {
+            for (chunk, good) in reported {
                 let list = if good {
-                    &mut answers.present
+                    &mut results.present
                 } else {
-                    &mut answers.corrupt
+                    &mut results.corrupt
                 };
                 list.entry(chunk).or_default().push(node.id);
             }
         }
-        answers
+        results
     }
 
-    /// The chunks that a node has, and whether each is good; `None` if the node does not answer.
-    async fn ask_node(
+    /// Returns the chunks that `node` has and whether each is good, or `None` if the node does not
+    /// respond.
+    async fn query_node(
         &self,
-        node: &Asked,
+        node: &NodeProbe,
         chunks: &BTreeMap<ChunkId, [u8; 32]>,
     ) -> Option<Vec<(ChunkId, bool)>> {
         let mut has = Vec::new();
@@ -668,19 +674,19 @@ impl Fsck {
             .buffer_unordered(VERIFY_PARALLEL)
             .collect()
             .await;
-        let mut said = Vec::new();
+        let mut reported = Vec::new();
         for (id, verdict) in verdicts {
             match verdict? {
-                Verdict::Good => said.push((id, true)),
-                Verdict::Corrupt => said.push((id, false)),
-                Verdict::Gone => {}
+                VerifyOutcome::Good => reported.push((id, true)),
+                VerifyOutcome::Corrupt => reported.push((id, false)),
+                VerifyOutcome::Gone => {}
             }
         }
-        Some(said)
+        Some(reported)
     }
 
-    async fn stat(&self, node: &Asked, ids: &[ChunkId]) -> Option<Vec<bool>> {
-        while !node.is_given_up() {
+    async fn stat(&self, node: &NodeProbe, ids: &[ChunkId]) -> Option<Vec<bool>> {
+        while !node.is_skipped() {
             let chunk_ids = ids
                 .iter()
                 .map(|id| convert::id_bytes(id.as_bytes()))
@@ -688,75 +694,75 @@ impl Fsck {
             let mut client = StorageServiceClient::new(node.channel.clone());
             let started = Instant::now();
             let call = client.stat_chunks(v1::StatChunksRequest { chunk_ids });
-            match within(self.dfs.options().rpc_timeout, call).await {
-                Ok(answer) if answer.present.len() == ids.len() => {
-                    node.heard().answered(Instant::now());
-                    node.heard().answer = Some(started.elapsed());
-                    node.note_verified(&answer);
-                    return Some(answer.present);
+            match with_timeout(self.dfs.options().rpc_timeout, call).await {
+                Ok(response) if response.present.len() == ids.len() => {
+                    node.liveness().record_success(Instant::now());
+                    node.liveness().latency = Some(started.elapsed());
+                    node.record_verified(&response);
+                    return Some(response.present);
                 }
                 Ok(_) => {
-                    node.failed(&RpcError::new(
+                    node.record_failure(&RpcError::new(
                         ErrorCode::Internal,
-                        "its answer has another length",
+                        "the response has the wrong number of entries",
                     ))
                     .await
                 }
-                Err(error) => node.failed(&error).await,
+                Err(error) => node.record_failure(&error).await,
             }
         }
         None
     }
 
-    async fn verify_chunk(&self, node: &Asked, id: ChunkId, sha256: [u8; 32]) -> Option<Verdict> {
-        while !node.is_given_up() {
+    async fn verify_chunk(&self, node: &NodeProbe, id: ChunkId, sha256: [u8; 32]) -> Option<VerifyOutcome> {
+        while !node.is_skipped() {
             let request = v1::VerifyChunkRequest {
                 chunk_id: convert::id_bytes(id.as_bytes()),
                 cluster_id: self.cluster_id.clone(),
                 node_id: node.id.0,
             };
             let mut client = StorageServiceClient::new(node.channel.clone());
-            match within(self.dfs.options().rpc_timeout, client.verify_chunk(request)).await {
-                Ok(answer) => {
-                    node.heard().answered(Instant::now());
-                    return Some(if answer.sha256[..] == sha256 {
-                        Verdict::Good
+            match with_timeout(self.dfs.options().rpc_timeout, client.verify_chunk(request)).await {
+                Ok(response) => {
+                    node.liveness().record_success(Instant::now());
+                    return Some(if response.sha256[..] == sha256 {
+                        VerifyOutcome::Good
                     } else {
-                        Verdict::Corrupt
+                        VerifyOutcome::Corrupt
                     });
                 }
-                Err(error) if error.code == ErrorCode::Corrupt => return Some(Verdict::Corrupt),
-                Err(error) if error.code == ErrorCode::ChunkMissing => return Some(Verdict::Gone),
-                Err(error) => node.failed(&error).await,
+                Err(error) if error.code == ErrorCode::Corrupt => return Some(VerifyOutcome::Corrupt),
+                Err(error) if error.code == ErrorCode::ChunkMissing => return Some(VerifyOutcome::Gone),
+                Err(error) => node.record_failure(&error).await,
             }
         }
         None
     }
 
-    fn judge(&self, slot: &Slot, answers: &Answers) -> Finding {
-        judge(slot, answers, self.wanted(), self.verify)
+    fn evaluate(&self, slot: &FileChunk, results: &StatResults) -> ChunkFinding {
+        evaluate(slot, results, self.replication(), self.verify)
     }
 
-    /// Whether the record may not list all copies yet: a file is complete when enough copies are durable, and the others
-    /// are recorded a moment later. In a cluster that lacks copies anyway, a second look at each of these chunks would
-    /// only take time.
-    fn may_be_arriving(&self, slot: &Slot, finding: &Finding) -> bool {
+    /// Returns whether replica acks may still be in flight: a commit needs only a write quorum, and
+    /// the remaining replicas are recorded shortly after. Always false once the cluster is known to
+    /// be degraded, where waiting would only cost time.
+    fn may_await_replica_ack(&self, slot: &FileChunk, finding: &ChunkFinding) -> bool {
         !self.is_degraded.load(Ordering::Relaxed)
             && finding.health == ChunkHealth::UnderReplicated
-            && slot.chunk.replicas.len() < self.wanted()
+            && slot.chunk.replicas.len() < self.replication()
     }
 
-    /// Reports missing and corrupt copies to the metadata, which starts their repair.
-    async fn report(&self, findings: impl Iterator<Item = &Finding>) -> Result<(), Error> {
+    /// Reports missing and corrupt replicas to the leader, which schedules their repair.
+    async fn report(&self, findings: impl Iterator<Item = &ChunkFinding>) -> Result<(), Error> {
         for finding in findings {
             let missing = finding
                 .missing
                 .iter()
-                .map(|node| (*node, true, "fsck: the node does not have it"));
+                .map(|node| (*node, true, "fsck: replica is missing"));
             let corrupt = finding
                 .corrupt
                 .iter()
-                .map(|node| (*node, false, "fsck: the copy is bad"));
+                .map(|node| (*node, false, "fsck: replica is corrupt"));
             for (node, missing, reason) in missing.chain(corrupt) {
                 let request = v1::ReportCorruptionRequest {
                     chunk_id: convert::id_bytes(finding.chunk.as_bytes()),
@@ -764,26 +770,26 @@ impl Fsck {
                     reason: reason.to_owned(),
                     missing,
                 };
-                let what = || "reporting a bad copy".to_owned();
+                let operation = || "report a bad replica".to_owned();
                 let report = |c, q| async move { metadata(c).report_corruption(q).await };
-                self.dfs.shared.cluster.call(&what, request, report).await?;
+                self.dfs.inner.meta.call(&operation, request, report).await?;
             }
         }
         Ok(())
     }
 }
 
-/// Evaluates the answers about one chunk.
-fn judge(slot: &Slot, answers: &Answers, wanted: usize, verified: bool) -> Finding {
+/// Evaluates the responses for one chunk.
+fn evaluate(slot: &FileChunk, results: &StatResults, replication: usize, verified: bool) -> ChunkFinding {
     let chunk = &slot.chunk;
     let nodes =
         |map: &HashMap<ChunkId, Vec<NodeId>>| map.get(&chunk.id).cloned().unwrap_or_default();
-    let present = nodes(&answers.present);
-    let corrupt = nodes(&answers.corrupt);
-    let (silent, answered): (Vec<NodeId>, Vec<NodeId>) = chunk
+    let present = nodes(&results.present);
+    let corrupt = nodes(&results.corrupt);
+    let (unresponsive, answered): (Vec<NodeId>, Vec<NodeId>) = chunk
         .replicas
         .iter()
-        .partition(|node| answers.silent.contains(node));
+        .partition(|node| results.unresponsive.contains(node));
     let missing: Vec<NodeId> = answered
         .into_iter()
         .filter(|node| !present.contains(node) && !corrupt.contains(node))
@@ -794,48 +800,49 @@ fn judge(slot: &Slot, answers: &Answers, wanted: usize, verified: bool) -> Findi
         .partition(|node| chunk.replicas.contains(node));
     let good = if verified { present } else { recorded };
     let health = match good.len() {
-        0 if unrecorded.is_empty() && silent.iter().all(|node| answers.gone.contains(node)) => {
+        0 if unrecorded.is_empty() && unresponsive.iter().all(|node| results.replaced.contains(node)) => {
             ChunkHealth::Lost
         }
         0 => ChunkHealth::Unknown,
-        n if n >= wanted => ChunkHealth::Full,
-        n if n + silent
+        n if n >= replication => ChunkHealth::Full,
+        n if n + unresponsive
             .iter()
-            .filter(|node| answers.away.contains(node))
+            .filter(|node| results.not_dead.contains(node))
             .count()
-            >= wanted =>
+            >= replication =>
         {
-            ChunkHealth::Unsure
+            ChunkHealth::Unconfirmed
         }
         _ => ChunkHealth::UnderReplicated,
     };
     let index = slot.index;
     let chunk = chunk.id;
-    Finding {
+    ChunkFinding {
         index,
         chunk,
         health,
         good,
         missing,
         corrupt,
-        not_asked: silent,
+        unreachable: unresponsive,
         unrecorded,
     }
 }
 
-impl Finding {
-    fn is_fine(&self) -> bool {
+impl ChunkFinding {
+    fn is_healthy(&self) -> bool {
         self.health == ChunkHealth::Full && !self.is_fault() && self.unrecorded.is_empty()
     }
 
-    /// Whether a copy is missing or corrupt, or all are lost; an unanswered question or an unrecorded copy is no fault.
+    /// Returns whether a replica is missing or corrupt, or the chunk is lost. Unresponsive nodes
+    /// and unrecorded replicas are not faults.
     #[must_use]
     pub fn is_fault(&self) -> bool {
         !self.missing.is_empty() || !self.corrupt.is_empty() || self.health == ChunkHealth::Lost
     }
 }
 
-enum Verdict {
+enum VerifyOutcome {
     Good,
     Corrupt,
     /// Deleted after the node listed it.
@@ -846,9 +853,9 @@ enum Verdict {
 mod tests {
     use super::*;
 
-    fn slot(replicas: &[u32]) -> Slot {
+    fn slot(replicas: &[u32]) -> FileChunk {
         let replicas = replicas.iter().copied().map(NodeId).collect();
-        Slot {
+        FileChunk {
             file: 0,
             index: 0,
             chunk: ChunkRef {
@@ -860,16 +867,16 @@ mod tests {
         }
     }
 
-    fn present(nodes: &[u32]) -> Answers {
+    fn present(nodes: &[u32]) -> StatResults {
         let nodes = nodes.iter().copied().map(NodeId).collect();
-        Answers {
+        StatResults {
             present: HashMap::from([(ChunkId([1; 32]), nodes)]),
-            ..Answers::default()
+            ..StatResults::default()
         }
     }
 
     #[test]
-    fn a_copy_that_is_not_recorded_counts_only_when_it_was_read() {
+    fn unrecorded_replica_counts_only_when_verified() {
         for (recorded, verified, health, good) in [
             (&[1, 2, 3][..], false, ChunkHealth::Full, 3),
             (&[3], false, ChunkHealth::UnderReplicated, 1),
@@ -877,56 +884,56 @@ mod tests {
             (&[], false, ChunkHealth::Unknown, 0),
             (&[], true, ChunkHealth::Full, 3),
         ] {
-            let finding = judge(&slot(recorded), &present(&[1, 2, 3]), 3, verified);
+            let finding = evaluate(&slot(recorded), &present(&[1, 2, 3]), 3, verified);
             assert_eq!(
                 (finding.health, finding.good.len()),
                 (health, good),
                 "{recorded:?} {verified}"
             );
             assert_eq!(finding.unrecorded.len(), 3 - recorded.len());
-            assert_eq!(finding.is_fine(), recorded.len() == 3);
+            assert_eq!(finding.is_healthy(), recorded.len() == 3);
         }
         assert_eq!(
-            judge(&slot(&[1]), &present(&[]), 3, false).health,
+            evaluate(&slot(&[1]), &present(&[]), 3, false).health,
             ChunkHealth::Lost
         );
     }
 
     #[test]
-    fn a_node_that_was_restarted_is_asked_again_after_a_while() {
-        let mut heard = Heard::default();
+    fn skipped_node_is_retried_after_refresh_interval() {
+        let mut liveness = NodeLiveness::default();
         let error = RpcError::new(ErrorCode::Unavailable, "connection refused");
         let mut now = Instant::now();
-        assert!(heard.failed(&error, false, now));
-        heard.answered(now);
-        assert_eq!(heard.error, None);
-        assert!(heard.failed(&error, false, now));
-        now += ANSWER_TIMEOUT;
-        assert!(!heard.failed(&error, false, now) && heard.is_given_up(now));
-        heard.answered(now);
-        assert!(heard.is_given_up(now), "that was a late answer");
-        now += RENEW_AFTER;
-        assert!(!heard.is_given_up(now));
-        heard.answered(now);
+        assert!(liveness.record_failure(&error, false, now));
+        liveness.record_success(now);
+        assert_eq!(liveness.error, None);
+        assert!(liveness.record_failure(&error, false, now));
+        now += UNRESPONSIVE_TIMEOUT;
+        assert!(!liveness.record_failure(&error, false, now) && liveness.is_skipped(now));
+        liveness.record_success(now);
+        assert!(liveness.is_skipped(now), "a late response does not end the skip period");
+        now += REFRESH_INTERVAL;
+        assert!(!liveness.is_skipped(now));
+        liveness.record_success(now);
         assert!(
-            heard.failed(&error, false, now),
-            "it may be restarting again"
+            liveness.record_failure(&error, false, now),
+            "the node may be restarting again"
         );
-        heard.answered(now);
-        assert!(heard.error.is_some(), "some questions were skipped");
+        liveness.record_success(now);
+        assert!(liveness.error.is_some(), "the results are incomplete");
     }
 
     #[test]
-    fn a_chunk_is_lost_if_all_its_nodes_were_replaced() {
-        let gone = |gone: &[u32]| {
-            let silent = BTreeSet::from([NodeId(1), NodeId(2)]);
-            let gone = gone.iter().copied().map(NodeId).collect();
-            judge(
+    fn chunk_is_lost_when_all_its_nodes_were_replaced() {
+        let replaced = |replaced: &[u32]| {
+            let unresponsive = BTreeSet::from([NodeId(1), NodeId(2)]);
+            let replaced = replaced.iter().copied().map(NodeId).collect();
+            evaluate(
                 &slot(&[1, 2]),
-                &Answers {
-                    silent,
-                    gone,
-                    ..Answers::default()
+                &StatResults {
+                    unresponsive,
+                    replaced,
+                    ..StatResults::default()
                 },
                 2,
                 false,
@@ -934,25 +941,25 @@ mod tests {
             .health
         };
         assert_eq!(
-            (gone(&[1, 2]), gone(&[1])),
+            (replaced(&[1, 2]), replaced(&[1])),
             (ChunkHealth::Lost, ChunkHealth::Unknown)
         );
     }
 
     #[test]
-    fn what_a_silent_node_has_counts_until_it_is_dead() {
-        let silent = |is_dead: bool| {
-            let silent = BTreeSet::from([NodeId(3)]);
-            let away = if is_dead {
+    fn replica_on_unresponsive_node_counts_until_node_is_dead() {
+        let unresponsive = |is_dead: bool| {
+            let unresponsive = BTreeSet::from([NodeId(3)]);
+            let not_dead = if is_dead {
                 BTreeSet::new()
             } else {
-                silent.clone()
+                unresponsive.clone()
             };
-            judge(
+            evaluate(
                 &slot(&[1, 2, 3]),
-                &Answers {
-                    silent,
-                    away,
+                &StatResults {
+                    unresponsive,
+                    not_dead,
                     ..present(&[1, 2])
                 },
                 3,
@@ -960,9 +967,9 @@ mod tests {
             )
         };
         assert_eq!(
-            (silent(false).health, silent(true).health),
-            (ChunkHealth::Unsure, ChunkHealth::UnderReplicated)
+            (unresponsive(false).health, unresponsive(true).health),
+            (ChunkHealth::Unconfirmed, ChunkHealth::UnderReplicated)
         );
-        assert!(!silent(false).is_fault() && !silent(false).is_fine());
+        assert!(!unresponsive(false).is_fault() && !unresponsive(false).is_healthy());
     }
 }

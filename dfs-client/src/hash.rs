@@ -1,7 +1,7 @@
-//! Computes checksums on blocking threads, away from the runtime.
+//! Computes checksums on blocking threads, off the async runtime.
 //!
-//! SHA-256 of a 4 MiB chunk takes about 2 ms, and ten times as long on a processor without instructions for it. Small
-//! inputs are hashed on the calling thread, because passing them on costs more.
+//! SHA-256 of a 4 MiB chunk takes about 2 ms, or ten times that without SHA instructions. Small
+//! inputs are hashed inline, because a thread switch would cost more.
 
 use std::sync::Arc;
 
@@ -15,18 +15,18 @@ const INLINE_BYTES: usize = 32 << 10;
 
 /// Checksums of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sums {
+pub(crate) struct ChunkChecksums {
     pub(crate) sha256: [u8; 32],
     pub(crate) block_crcs: Vec<u32>,
 }
 
 /// Limits the number of chunks that are hashed at the same time.
 #[derive(Debug)]
-pub(crate) struct Hashing {
+pub(crate) struct HashPool {
     slots: Arc<Semaphore>,
 }
 
-impl Hashing {
+impl HashPool {
     pub(crate) fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
         Self {
@@ -34,9 +34,9 @@ impl Hashing {
         }
     }
 
-    /// Both checksums of a new chunk.
-    pub(crate) async fn sums(&self, data: &Bytes) -> Sums {
-        let work = |data: &[u8]| Sums {
+    /// Computes the SHA-256 and the block CRCs of a new chunk.
+    pub(crate) async fn checksums(&self, data: &Bytes) -> ChunkChecksums {
+        let work = |data: &[u8]| ChunkChecksums {
             sha256: checksum::sha256(data),
             block_crcs: checksum::block_crcs(data),
         };
@@ -44,10 +44,10 @@ impl Hashing {
             return work(data);
         }
         let data = data.clone();
-        self.elsewhere(move || work(&data)).await
+        self.run_blocking(move || work(&data)).await
     }
 
-    /// SHA-256 of consecutive pieces.
+    /// Computes the SHA-256 of the concatenation of `pieces`.
     pub(crate) async fn sha256(&self, pieces: &[Bytes]) -> [u8; 32] {
         let work = |pieces: &[Bytes]| {
             let mut hash = Sha256::default();
@@ -58,17 +58,17 @@ impl Hashing {
             return work(pieces);
         }
         let pieces = pieces.to_vec();
-        self.elsewhere(move || work(&pieces)).await
+        self.run_blocking(move || work(&pieces)).await
     }
 
-    async fn elsewhere<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let permit = self
             .slots
             .clone()
             .acquire_owned()
             .await
             .expect("never closed");
-        let task = dfs_proto::machine::spawn_blocking(move || {
+        let task = dfs_proto::sim_hooks::spawn_blocking(move || {
             let out = work();
             drop(permit);
             out
@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn inline_and_elsewhere_agree() {
-        let hashing = Hashing::new();
+    async fn inline_and_blocking_hashes_agree() {
+        let hashing = HashPool::new();
         for len in [0, INLINE_BYTES, INLINE_BYTES + 1] {
             let data = Bytes::from(vec![7; len]);
-            let sums = hashing.sums(&data).await;
+            let sums = hashing.checksums(&data).await;
             assert_eq!(sums.sha256, checksum::sha256(&data));
             let half = data.len() / 2;
             assert_eq!(

@@ -1,8 +1,8 @@
 //! Client library of dfs: everything between a program's request and the cluster.
 //!
-//! A [`Dfs`] is a connection to one cluster with one session. It finds the metadata leader, retries until the deadline
-//! of each operation, applies every mutation exactly once, writes file versions through [`Writer`] and reads them
-//! through [`Reader`], all within one memory budget. It does not depend on FUSE or a command line;
+//! A [`Client`] is a connection to one cluster with one session. It finds the metadata leader, retries until the deadline
+//! of each operation, applies every mutation exactly once, writes file versions through [`FileWriter`] and reads them
+//! through [`FileReader`], all within one memory budget. It does not depend on FUSE or a command line;
 //! [`config::ClientArgs`] describes its options, so that all programs name them alike.
 //!
 //! Modules: `cluster` (leader, retry, session), `meta` (namespace), `chunk` (transfers from and to storage nodes),
@@ -13,22 +13,22 @@
 pub mod cancellation;
 pub mod config;
 pub mod fsck;
-pub mod mounts;
+pub mod mount_control;
 pub mod transfer;
 
 mod admin;
 mod budget;
 mod chunk;
 mod clock;
-mod cluster;
-mod dfs;
+mod meta_client;
+mod client;
 mod error;
 mod files;
-mod handover;
+mod session_resume;
 mod hash;
 mod locks;
-mod meta;
-mod nodes;
+mod namespace;
+mod storage_pool;
 mod options;
 mod placement;
 mod read;
@@ -37,16 +37,16 @@ mod watch;
 mod write;
 
 pub use clock::ClusterClock;
-pub use cluster::Pin;
-pub use dfs::Dfs;
-pub use dfs_proto::traffic::Patience;
+pub use meta_client::VersionPin;
+pub use client::Client;
+pub use dfs_proto::stall_timeout::StallTimeout;
 pub use error::{Attempt, Error};
-pub use handover::{CLIENT_KINDS, SavedSession};
+pub use session_resume::{CLIENT_KINDS, SavedSession};
 pub use locks::LockRequest;
-pub use options::{Options, Settings};
-pub use read::{Reader, Seek};
+pub use options::{Options, ClusterSettings};
+pub use read::{FileReader, Seek};
 pub use types::{
-    Created, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs,
+    CreatedFile, DirEntry, DirPage, FilePage, ListedFile, NewFile, NewNode, RenameFlags, StatFs,
 };
-pub use watch::{Changes, WatchCursor};
-pub use write::Writer;
+pub use watch::{ChangeSet, WatchCursor};
+pub use write::FileWriter;

@@ -1,11 +1,12 @@
-//! File locks: granted by the metadata leader, held by the session of this client, and reported again to a new leader.
+//! File locks. The metadata leader grants them to the client's session, and the client reports them
+//! again after a leader change.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use dfs_common::{
     ErrorCode, InodeId, SessionId,
-    crash::{self, Point},
-    lock::{Class, Kind, Lock, Locks, Owner},
+    failpoint::{self, Failpoint},
+    lock::{LockClass, LockMode, Lock, LockTable, LockOwner},
 };
 use dfs_proto::{
     convert::{self, LockAction},
@@ -15,41 +16,41 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{
-    Dfs, Error,
-    cluster::metadata,
-    handover::{SavedLocks, SessionLedger},
+    Client, Error,
+    meta_client::metadata,
+    session_resume::{SavedLocks, SessionCheckpoint},
 };
 
 /// Pause between attempts to release a lock.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Stands for the session of a lock where it does not matter.
+/// Placeholder for locks whose session is irrelevant.
 const NO_SESSION: SessionId = SessionId(0);
 
-/// A range of a file to lock, test or unlock, and for whom.
+/// A byte range to lock, test or unlock, and its owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockRequest {
-    /// Whether the lock comes from flock(2) or fcntl(2); the two are independent of each other.
-    pub class: Class,
+    /// Whether this is a flock(2) or an fcntl(2) lock. The two classes never conflict.
+    pub class: LockClass,
     /// The open file or process that owns the lock: any number that is unique in this client.
     pub owner: u64,
     /// Shared or exclusive.
-    pub kind: Kind,
-    /// First byte.
+    pub kind: LockMode,
+    /// Offset of the first byte.
     pub start: u64,
-    /// Last byte.
+    /// Offset of the last byte (inclusive).
     pub end: u64,
-    /// Process id, shown to people who look for the owner.
+    /// Process id of the owner, for diagnostics.
     pub pid: u32,
 }
 
 impl LockRequest {
-    /// A lock of the owner in the range.
-    fn find_in(self, ino: InodeId, locks: &Locks) -> Option<Lock> {
+    /// Returns one of the owner's locks that overlaps the range.
+    fn find_in(self, ino: InodeId, locks: &LockTable) -> Option<Lock> {
         self.all_in(ino, locks).next()
     }
 
-    fn all_in(self, ino: InodeId, locks: &Locks) -> impl Iterator<Item = Lock> {
+    fn all_in(self, ino: InodeId, locks: &LockTable) -> impl Iterator<Item = Lock> {
         let wanted = (ino, self.class, self.owner);
         let of_owner = locks
             .iter()
@@ -70,7 +71,7 @@ impl LockRequest {
         } = self;
         Lock {
             class,
-            owner: Owner {
+            owner: LockOwner {
                 session,
                 number: owner,
             },
@@ -82,20 +83,20 @@ impl LockRequest {
     }
 }
 
-/// The locks that this client holds, as far as it knows.
+/// The client's view of its own locks.
 ///
-/// Calls about the locks of one owner run one after the other (guarded by its gate). Otherwise a release in the
-/// background could remove a lock that the owner has taken again in the meantime.
+/// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
+/// could remove a lock that the owner has since reacquired.
 ///
-/// Lock order: `held`, then `leaving`, then `lost`.
+/// Lock order: `held`, then `releasing`, then `lost`.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLocks {
-    held: Mutex<Locks>,
-    /// Those that were given up, until the leader has confirmed it. If this process dies before that, the next one tells
-    /// the leader. All are shared, since they exclude nobody here.
-    leaving: Mutex<Locks>,
-    /// Those that have ended with their session, until their owners unlock what they believe to have.
-    lost: Mutex<Locks>,
+    held: Mutex<LockTable>,
+    /// Locks whose release the leader has not yet acknowledged. If this process dies, the next one
+    /// releases them. Stored as shared locks, so that they never conflict.
+    releasing: Mutex<LockTable>,
+    /// Locks that expired with their session, kept until their owners unlock them.
+    lost: Mutex<LockTable>,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
 }
 
@@ -105,60 +106,59 @@ impl HeldLocks {
     /// Starts with the locks of the previous process.
     pub(crate) fn with(saved: SavedLocks) -> Self {
         let all = |saved: Vec<(InodeId, Lock)>| {
-            let mut locks = Locks::default();
+            let mut locks = LockTable::default();
             for (ino, lock) in saved {
-                // They existed at the same time, so they do not conflict.
-                let _ = locks.take(ino, lock);
+                // These locks were held together, so they cannot conflict.
+                let _ = locks.try_lock(ino, lock);
             }
             Mutex::new(locks)
         };
         Self {
             held: all(saved.held),
-            leaving: all(saved.leaving),
+            releasing: all(saved.releasing),
             ..Self::default()
         }
     }
 
-    /// Changes the locks of a file, those that are held and those that are leaving, and records the result for the next
-    /// process.
+    /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
     fn change(
         &self,
-        ledger: &SessionLedger,
+        ledger: &SessionCheckpoint,
         ino: InodeId,
-        change: impl FnOnce(&mut Locks, &mut Locks),
+        change: impl FnOnce(&mut LockTable, &mut LockTable),
     ) {
         let mut held = self.lock();
-        let mut leaving = self.leaving();
-        change(&mut held, &mut leaving);
-        ledger.set_locks(ino, &held, &leaving);
+        let mut releasing = self.releasing();
+        change(&mut held, &mut releasing);
+        ledger.set_locks(ino, &held, &releasing);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Locks> {
+    fn lock(&self) -> MutexGuard<'_, LockTable> {
         self.held.lock()
     }
 
-    fn leaving(&self) -> MutexGuard<'_, Locks> {
-        self.leaving.lock()
+    fn releasing(&self) -> MutexGuard<'_, LockTable> {
+        self.releasing.lock()
     }
 
     async fn gate(&self, ino: InodeId, owner: u64) -> OwnedMutexGuard<()> {
         let gate = {
             let mut gates = self.gates.lock();
-            // Drops the gates that nobody uses or waits for.
+            // Drop unused gates.
             gates.retain(|_, gate| Arc::strong_count(gate) > 1);
             Arc::clone(gates.entry((ino, owner)).or_default())
         };
         gate.lock_owned().await
     }
 
-    /// The session in which the owner of `request` holds a lock in its range, if it does.
+    /// Returns the session in which the owner of `request` holds a lock in its range, if any.
     fn session_of(&self, ino: InodeId, request: LockRequest) -> Option<SessionId> {
         request
             .find_in(ino, &self.lock())
             .map(|lock| lock.owner.session)
     }
 
-    /// All locks of a session in wire format, for the report to a new leader.
+    /// Returns all locks of `session` in wire format, for reporting to a new leader.
     pub(crate) fn of_session(&self, session: SessionId) -> Vec<v1::FileLock> {
         let held = self.lock();
         held.iter()
@@ -167,7 +167,7 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Notes that the cluster has ended a session, and its locks with it; returns their number.
+    /// Marks all locks of the expired `session` as lost and returns their number.
     pub(crate) fn lost(&self, session: SessionId) -> usize {
         let mut held = self.lock();
         let of_session = held
@@ -175,19 +175,19 @@ impl HeldLocks {
             .filter(|(_, lock)| lock.owner.session == session);
         let ended: Vec<(InodeId, Lock)> = of_session.map(|(ino, lock)| (ino, *lock)).collect();
         held.retain(|other| other != session);
-        self.leaving().retain(|other| other != session);
+        self.releasing().retain(|other| other != session);
         let mut lost = self.lost_locks();
         for (ino, lock) in &ended {
-            let owner = Owner {
+            let owner = LockOwner {
                 session: NO_SESSION,
                 ..lock.owner
             };
-            // Shared, because it excludes nobody any more. So it cannot fail.
-            let _ = lost.take(
+            // Cannot fail: shared locks do not conflict.
+            let _ = lost.try_lock(
                 *ino,
                 Lock {
                     owner,
-                    kind: Kind::Shared,
+                    kind: LockMode::Shared,
                     ..*lock
                 },
             );
@@ -195,11 +195,11 @@ impl HeldLocks {
         ended.len()
     }
 
-    fn lost_locks(&self) -> MutexGuard<'_, Locks> {
+    fn lost_locks(&self) -> MutexGuard<'_, LockTable> {
         self.lost.lock()
     }
 
-    /// Notes that an owner has unlocked a range.
+    /// Clears the lost locks in a range that the owner has unlocked.
     fn unlocked(&self, ino: InodeId, request: LockRequest) {
         let Lock {
             class,
@@ -208,7 +208,7 @@ impl HeldLocks {
             end,
             ..
         } = request.held_by(NO_SESSION);
-        self.lost_locks().give_up(ino, class, owner, start, end);
+        self.lost_locks().unlock(ino, class, owner, start, end);
     }
 
     fn has_lost(&self, ino: InodeId, request: LockRequest) -> bool {
@@ -219,16 +219,16 @@ impl HeldLocks {
     }
 }
 
-impl Dfs {
-    fn change_locks(&self, ino: InodeId, change: impl FnOnce(&mut Locks, &mut Locks)) {
-        self.shared
-            .cluster
+impl Client {
+    fn change_locks(&self, ino: InodeId, change: impl FnOnce(&mut LockTable, &mut LockTable)) {
+        self.inner
+            .meta
             .sessions
             .locks
-            .change(&self.shared.cluster.ledger, ino, change);
+            .change(&self.inner.meta.checkpoint, ino, change);
     }
 
-    async fn ask_lock(
+    async fn send_lock_request(
         &self,
         ino: InodeId,
         lock: Lock,
@@ -239,157 +239,160 @@ impl Dfs {
             lock: Some(convert::lock_to_wire(ino, &lock)),
             action: convert::lock_action_to_wire(action).into(),
         };
-        let what = || format!("locking inode {ino}");
-        let answer = self
-            .shared
-            .cluster
+        let operation = || format!("lock inode {ino}");
+        let response = self
+            .inner
+            .meta
             .call(
-                &what,
+                &operation,
                 request,
                 |c, q| async move { metadata(c).lock(q).await },
             )
             .await?;
-        let conflict = answer
+        let conflict = response
             .conflict
             .map(|wire| convert::lock(NO_SESSION, &wire))
             .transpose()?;
         Ok(conflict.map(|(_, lock)| lock))
     }
 
-    /// Takes a lock; returns a conflicting lock if there is one. With `wait` the leader waits up to half a second for
-    /// the conflicting lock to go; then call this again.
+    /// Tries to acquire a lock and returns the conflicting lock, if any. With `wait`, the leader
+    /// waits up to 500 ms for the conflict to clear; call this method in a loop to block longer.
     ///
     /// # Errors
-    /// No answer within the deadline. The leader may have granted the lock anyway, so it is released in the background.
-    pub async fn take_lock(
+    /// The deadline expired. The leader may have granted the lock anyway, so it is released in the
+    /// background.
+    pub async fn try_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
         wait: bool,
     ) -> Result<Option<Lock>, Error> {
-        let session = self.shared.cluster.session().await?;
+        let session = self.inner.meta.session().await?;
         let lock = request.held_by(session.id);
         let action = if wait {
             LockAction::Wait
         } else {
-            LockAction::Take
+            LockAction::TryLock
         };
         let _gate = self
-            .shared
-            .cluster
+            .inner
+            .meta
             .sessions
             .locks
             .gate(ino, request.owner)
             .await;
-        let outcome = self.ask_lock(ino, lock, action).await;
+        let outcome = self.send_lock_request(ino, lock, action).await;
         match &outcome {
             Ok(None) => {
-                crash::point(Point::LockGranted);
+                failpoint::hit(Failpoint::LockGranted);
                 // Cannot fail: a client's own locks never conflict.
-                self.change_locks(ino, |held, leaving| {
-                    let _ = held.take(ino, lock);
-                    leaving.give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+                self.change_locks(ino, |held, releasing| {
+                    let _ = held.try_lock(ino, lock);
+                    releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
                 });
             }
-            // flock(2) releases the lock that the owner has when it converts it, even if the new lock is not granted.
-            Ok(Some(_)) if request.class == Class::Whole => {
+            // flock(2) releases the existing lock on conversion, even if the new lock is not
+            // granted.
+            Ok(Some(_)) if request.class == LockClass::Flock => {
                 self.change_locks(ino, |held, _| {
-                    _ = held.give_up(ino, lock.class, lock.owner, 0, u64::MAX)
+                    _ = held.unlock(ino, lock.class, lock.owner, 0, u64::MAX)
                 });
             }
             Ok(Some(_)) => {}
             Err(error) if error.code == ErrorCode::SessionExpired => {
-                self.shared.cluster.session_lost(&session)
+                self.inner.meta.session_lost(&session)
             }
             Err(_) => {
-                self.change_locks(ino, |held, leaving| leave(ino, lock, held, leaving));
-                self.give_up_later(ino, request, session.id);
+                self.change_locks(ino, |held, releasing| mark_releasing(ino, lock, held, releasing));
+                self.spawn_unlock(ino, request, session.id);
             }
         }
         outcome
     }
 
-    /// Returns a lock that conflicts with `request`.
+    /// Returns a lock that conflicts with `request`, if any.
     ///
     /// # Errors
-    /// No answer within the deadline.
+    /// The deadline expired.
     pub async fn test_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
-        let session = self.shared.cluster.session().await?;
-        self.ask_lock(ino, request.held_by(session.id), LockAction::Test)
+        let session = self.inner.meta.session().await?;
+        self.send_lock_request(ino, request.held_by(session.id), LockAction::Test)
             .await
     }
 
-    /// Releases the locks of the owner in the range of `request`. Always succeeds: if the leader cannot be reached, it
-    /// is told later.
-    pub async fn give_up_lock(&self, ino: InodeId, request: LockRequest) {
-        self.give_up_held(ino, request).await;
-        // Last, because the session may have ended in the meantime.
-        self.shared.cluster.sessions.locks.unlocked(ino, request);
+    /// Releases the owner's locks in the range of `request`. Never fails: if the leader is
+    /// unreachable, the release is retried in the background.
+    pub async fn unlock(&self, ino: InodeId, request: LockRequest) {
+        self.release_held(ino, request).await;
+        // Do this last, because the session may have expired during the call.
+        self.inner.meta.sessions.locks.unlocked(ino, request);
     }
 
-    /// Releases a lock that was granted, but refused to its owner. Unlike after [`Self::give_up_lock`], it is still known
-    /// which locks the owner has lost, because it has not unlocked anything itself.
-    pub async fn take_back_lock(&self, ino: InodeId, request: LockRequest) {
-        self.give_up_held(ino, request).await;
+    /// Releases a lock that the leader granted but that was not handed to its owner. Unlike
+    /// [`Self::unlock`], keeps the record of the owner's lost locks.
+    pub async fn revoke_lock(&self, ino: InodeId, request: LockRequest) {
+        self.release_held(ino, request).await;
     }
 
-    /// Whether the owner of `request` has lost a lock of the same class on the file, because the session has ended, and
-    /// has not unlocked it since. Such a program believes that nobody else has changed the file. Never waits.
+    /// Returns whether the owner of `request` lost a lock of the same class on `ino` through
+    /// session expiry and has not unlocked it since. Such an owner wrongly assumes that it still
+    /// holds the lock. Does not block.
     #[must_use]
     pub fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        self.shared.cluster.sessions.locks.has_lost(ino, request)
+        self.inner.meta.sessions.locks.has_lost(ino, request)
     }
 
-    /// Whether the owner of `request` has an exclusive lock of the same class in its range, as far as this client knows. Never
-    /// waits.
+    /// Returns whether the owner of `request` holds an exclusive lock of the same class in its
+    /// range, according to local state. Does not block.
     #[must_use]
     pub fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         request
-            .all_in(ino, &self.shared.cluster.sessions.locks.lock())
-            .any(|lock| lock.kind == Kind::Exclusive)
+            .all_in(ino, &self.inner.meta.sessions.locks.lock())
+            .any(|lock| lock.kind == LockMode::Exclusive)
     }
 
     /// Releases the locks of the owner in the range of `request` in the background.
-    pub async fn give_up_lock_later(&self, ino: InodeId, request: LockRequest) {
-        if let Some((session, _gate)) = self.forget_held(ino, request).await {
-            self.give_up_later(ino, request, session);
+    pub async fn unlock_in_background(&self, ino: InodeId, request: LockRequest) {
+        if let Some((session, _gate)) = self.begin_release(ino, request).await {
+            self.spawn_unlock(ino, request, session);
         }
     }
 
-    async fn give_up_held(&self, ino: InodeId, request: LockRequest) {
-        let Some((session, _gate)) = self.forget_held(ino, request).await else {
+    async fn release_held(&self, ino: InodeId, request: LockRequest) {
+        let Some((session, _gate)) = self.begin_release(ino, request).await else {
             return;
         };
-        if let Err(error) = self.tell_given_up(ino, request.held_by(session)).await {
-            tracing::debug!(%error, %ino, "a lock is given up later");
-            self.give_up_later(ino, request, session);
+        if let Err(error) = self.send_unlock(ino, request.held_by(session)).await {
+            tracing::debug!(%error, %ino, "unlock failed; retrying in the background");
+            self.spawn_unlock(ino, request, session);
         }
     }
 
-    /// Tells the leader that a lock was given up. The caller has passed the gate of its owner.
-    async fn tell_given_up(&self, ino: InodeId, lock: Lock) -> Result<(), Error> {
-        self.ask_lock(ino, lock, LockAction::GiveUp).await?;
-        self.change_locks(ino, |_, leaving| {
-            leaving.give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+    /// Sends an unlock request to the leader. The caller must hold the owner's gate.
+    async fn send_unlock(&self, ino: InodeId, lock: Lock) -> Result<(), Error> {
+        self.send_lock_request(ino, lock, LockAction::Unlock).await?;
+        self.change_locks(ino, |_, releasing| {
+            releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         });
         Ok(())
     }
 
-    /// Releases in the background what the previous process has given up without an answer of the leader.
-    pub fn finish_giving_up(&self) {
-        // The previous process may have renewed the session long ago. Not before now, because the leader is told what is
-        // open.
-        self.shared.cluster.sessions.hurry.notify_one();
-        let leaving: Vec<_> = self
-            .shared
-            .cluster
+    /// Retries, in the background, the unlocks that the previous process left unacknowledged.
+    pub fn resume_unlocks(&self) {
+        // The last renewal may be long ago. It could not be sent earlier, because it reports the
+        // pins, which had to be restored first.
+        self.inner.meta.sessions.renew_now.notify_one();
+        let releasing: Vec<_> = self
+            .inner
+            .meta
             .sessions
             .locks
-            .leaving()
+            .releasing()
             .iter()
             .map(|(ino, l)| (ino, *l))
             .collect();
@@ -403,7 +406,7 @@ impl Dfs {
                 end,
                 pid,
             },
-        ) in leaving
+        ) in releasing
         {
             let request = LockRequest {
                 class,
@@ -413,44 +416,45 @@ impl Dfs {
                 end,
                 pid,
             };
-            self.give_up_later(ino, request, owner.session);
+            self.spawn_unlock(ino, request, owner.session);
         }
     }
 
-    /// Removes the locks in the range of `request` from those that this client holds. Returns their session, in which the
-    /// leader must be told; until then nobody may pass the gate of their owner.
+    /// Removes the range of `request` from the held locks. Returns the session in which to send the
+    /// unlock, and the owner's gate, which must be held until then.
     ///
-    /// This may be the session of the previous process, which this one has not opened again yet.
-    async fn forget_held(
+    /// The session may be that of the previous process and not yet resumed.
+    async fn begin_release(
         &self,
         ino: InodeId,
         request: LockRequest,
     ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
-        let locks = &self.shared.cluster.sessions.locks;
+        let locks = &self.inner.meta.sessions.locks;
         let gate = locks.gate(ino, request.owner).await;
-        // A lock that is not known here, but was perhaps granted, is already being released in the background.
+        // A lock that may have been granted without a response is already being released in the
+        // background.
         let session = locks.session_of(ino, request)?;
         let lock = request.held_by(session);
-        self.change_locks(ino, |held, leaving| {
-            held.give_up(ino, lock.class, lock.owner, lock.start, lock.end);
-            leave(ino, lock, held, leaving);
+        self.change_locks(ino, |held, releasing| {
+            held.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
+            mark_releasing(ino, lock, held, releasing);
         });
         Some((session, gate))
     }
 
-    /// Tells the leader about all locks in the range of `request` that are leaving, until it has confirmed that, the owner
-    /// has taken them again, or the session has ended.
-    fn give_up_later(&self, ino: InodeId, request: LockRequest, session: SessionId) {
+    /// Retries the unlock of all releasing locks in the range of `request` until the leader
+    /// acknowledges it, the owner reacquires them, or the session ends.
+    fn spawn_unlock(&self, ino: InodeId, request: LockRequest, session: SessionId) {
         let dfs = self.clone();
-        let stop = self.shared.cluster.stop.clone();
-        self.shared.cluster.tasks.spawn(async move {
-            let sessions = &dfs.shared.cluster.sessions;
+        let stop = self.inner.meta.stop.clone();
+        self.inner.meta.tasks.spawn(async move {
+            let sessions = &dfs.inner.meta.sessions;
             while sessions.live().is_none_or(|live| live.id == session) {
                 let gate = sessions.locks.gate(ino, request.owner).await;
-                let Some(lock) = request.find_in(ino, &sessions.locks.leaving()) else {
+                let Some(lock) = request.find_in(ino, &sessions.locks.releasing()) else {
                     return;
                 };
-                if dfs.tell_given_up(ino, lock).await.is_ok() {
+                if dfs.send_unlock(ino, lock).await.is_ok() {
                     continue;
                 }
                 drop(gate);
@@ -463,13 +467,13 @@ impl Dfs {
     }
 }
 
-/// Notes that the leader has to release `lock`, except for what its owner holds.
-fn leave(ino: InodeId, lock: Lock, held: &Locks, leaving: &mut Locks) {
+/// Adds `lock` to the releasing locks, except for ranges that its owner still holds.
+fn mark_releasing(ino: InodeId, lock: Lock, held: &LockTable, releasing: &mut LockTable) {
     // Shared locks do not conflict.
-    let _ = leaving.take(
+    let _ = releasing.try_lock(
         ino,
         Lock {
-            kind: Kind::Shared,
+            kind: LockMode::Shared,
             ..lock
         },
     );
@@ -477,7 +481,7 @@ fn leave(ino: InodeId, lock: Lock, held: &Locks, leaving: &mut Locks) {
         .iter()
         .filter(|(file, held)| (*file, held.class, held.owner) == (ino, lock.class, lock.owner));
     for (_, kept) in of_owner {
-        leaving.give_up(ino, kept.class, kept.owner, kept.start, kept.end);
+        releasing.unlock(ino, kept.class, kept.owner, kept.start, kept.end);
     }
 }
 
@@ -486,13 +490,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_lock_is_known_until_its_owner_unlocks_all_of_it() {
+    fn lost_lock_is_remembered_until_fully_unlocked() {
         let ino = InodeId(7);
         let session = SessionId(3);
         let request = |owner, start, end| LockRequest {
-            class: Class::Record,
+            class: LockClass::Record,
             owner,
-            kind: Kind::Exclusive,
+            kind: LockMode::Exclusive,
             start,
             end,
             pid: 0,
@@ -501,7 +505,7 @@ mod tests {
             [request(1, 0, 9), request(2, 10, 19)].map(|request| (ino, request.held_by(session)));
         let locks = HeldLocks::with(SavedLocks {
             held: held.into(),
-            leaving: vec![],
+            releasing: vec![],
         });
         assert!(!locks.has_lost(ino, request(1, 0, 0)));
         assert_eq!(locks.lost(session), 2);
@@ -509,7 +513,7 @@ mod tests {
         locks.unlocked(ino, request(1, 0, 4));
         assert!(
             locks.has_lost(ino, request(1, 0, 0)),
-            "it has unlocked only a part"
+            "only part of the range was unlocked"
         );
         locks.unlocked(ino, request(1, 0, u64::MAX));
         assert!(!locks.has_lost(ino, request(1, 0, 0)));

@@ -1,37 +1,37 @@
-//! Options of a client, and settings of the cluster.
+//! Client options and cluster-wide settings.
 
 use std::time::Duration;
 
-use dfs_common::{backoff::Policy, layout::CHUNK_SIZE_DEFAULT};
+use dfs_common::{backoff::BackoffPolicy, layout::CHUNK_SIZE_DEFAULT};
 
 /// Options of one client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Addresses (`host:port`) of metadata nodes. One that answers is enough.
+    /// Addresses (`host:port`) of metadata nodes. One reachable node is enough.
     pub meta: Vec<String>,
-    /// Shown to the administrator: host, pid, mount point.
+    /// Identifies this client to administrators, for example by host, pid and mount point.
     pub description: String,
-    /// Longest duration of one operation, including retries.
+    /// Deadline for one operation, including retries.
     pub deadline: Duration,
-    /// Longest duration of one call.
+    /// Timeout for one RPC.
     pub rpc_timeout: Duration,
-    /// Longest time to establish a connection.
+    /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// Delays between retries.
-    pub retry: Policy,
-    /// Maximum number of attempts of one operation; `None`: until the deadline.
+    /// Backoff between retries.
+    pub retry: BackoffPolicy,
+    /// Maximum attempts per operation; `None` retries until the deadline.
     pub retry_attempts_max: Option<u32>,
-    /// Memory for the write buffers and read windows of all files, bytes.
+    /// Memory limit for the write buffers and read-ahead of all files, in bytes.
     pub memory_bytes: u64,
-    /// Chunks of one file that are uploaded at the same time.
+    /// Concurrent chunk uploads per file.
     pub parallel_uploads: usize,
-    /// Chunks of one file that are downloaded at the same time.
+    /// Concurrent chunk downloads per file.
     pub parallel_downloads: usize,
-    /// Bytes that are read from a local file at a time.
+    /// Size of each read from a local file, in bytes.
     pub frame_bytes: usize,
-    /// Largest read-ahead window of one open file, bytes.
+    /// Maximum read-ahead window per open file, in bytes.
     pub read_ahead_max_bytes: u64,
-    /// Name of this host in the addresses of storage nodes. Copies on these nodes are preferred.
+    /// This host's name in storage node addresses. Replicas on local nodes are preferred.
     pub local_host: Option<String>,
 }
 
@@ -45,7 +45,7 @@ impl Options {
             deadline: Duration::from_secs(30),
             rpc_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
-            retry: Policy::default(),
+            retry: BackoffPolicy::default(),
             retry_attempts_max: None,
             memory_bytes: 256 << 20,
             parallel_uploads: 4,
@@ -57,19 +57,19 @@ impl Options {
     }
 }
 
-/// Settings that the cluster sets for all clients.
+/// Cluster-wide settings, received from the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Settings {
-    /// Size of a chunk, bytes.
+pub struct ClusterSettings {
+    /// Chunk size in bytes.
     pub chunk_size: u32,
-    /// Number of copies of each chunk.
+    /// Number of replicas per chunk.
     pub replication: u32,
-    /// Copies that must be durable before a write is acknowledged.
+    /// Number of replicas that must be durable before a write is acknowledged.
     pub write_quorum: u32,
 }
 
-impl Default for Settings {
-    /// The defaults of a new cluster, used until the cluster has answered.
+impl Default for ClusterSettings {
+    /// Returns the defaults of a new cluster, used until a session is opened.
     fn default() -> Self {
         Self {
             chunk_size: CHUNK_SIZE_DEFAULT,

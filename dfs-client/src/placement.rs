@@ -1,4 +1,4 @@
-//! Placements of new chunks, fetched in batches, so that a small file does not need a call of its own.
+//! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC.
 
 use std::{
     collections::VecDeque,
@@ -16,46 +16,46 @@ use tokio::time::Instant;
 
 use crate::{
     Error,
-    cluster::{Cluster, metadata},
-    nodes::Nodes,
+    meta_client::{MetaClient, metadata},
+    storage_pool::StoragePool,
 };
 
-/// Longest time for which a placement is used. The metadata guarantees 10 s, but free space and health change sooner.
-const KEEP_MAX: Duration = Duration::from_secs(5);
+/// Maximum age of a cached placement. The leader guarantees 10 s, but free space and node health
+/// change faster.
+const MAX_AGE: Duration = Duration::from_secs(5);
 /// Limits of the batch size, which adapts to the demand.
 const BATCH_MIN: u32 = 4;
 const BATCH_MAX: u32 = 64;
 
-pub(crate) struct Placements {
-    cluster: Arc<Cluster>,
-    nodes: Arc<Nodes>,
-    pool: Mutex<Pool>,
+pub(crate) struct PlacementCache {
+    meta: Arc<MetaClient>,
+    nodes: Arc<StoragePool>,
+    pool: Mutex<PlacementQueue>,
     fetching: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
-struct Pool {
-    ready: VecDeque<Ready>,
+struct PlacementQueue {
+    ready: VecDeque<CachedPlacement>,
     batch: u32,
 }
 
 /// Where a new chunk is stored.
 #[derive(Debug)]
 pub(crate) struct Placement {
-    /// The primary first.
+    /// Target nodes, primary first.
     pub(crate) nodes: Replicas,
-    /// The number of these nodes on which it must be durable. An older leader gives 0, which stands for that of the
-    /// session.
+    /// Number of these nodes on which the chunk must be durable.
     pub(crate) write_quorum: u32,
 }
 
 #[derive(Debug)]
-struct Ready {
+struct CachedPlacement {
     placement: Placement,
     until: Instant,
 }
 
-impl Pool {
+impl PlacementQueue {
     /// Takes a placement that is still valid and contains none of the nodes in `avoid`.
     fn take(&mut self, avoid: &[NodeId]) -> Option<Placement> {
         let now = Instant::now();
@@ -65,7 +65,7 @@ impl Pool {
             // Some placements have expired, so the batch was too large.
             self.batch = (self.batch / 2).max(BATCH_MIN);
         }
-        let fits = |ready: &Ready| {
+        let fits = |ready: &CachedPlacement| {
             !ready
                 .placement
                 .nodes
@@ -77,21 +77,21 @@ impl Pool {
     }
 }
 
-impl Placements {
-    pub(crate) fn new(cluster: Arc<Cluster>, nodes: Arc<Nodes>) -> Self {
-        let pool = Mutex::new(Pool {
+impl PlacementCache {
+    pub(crate) fn new(cluster: Arc<MetaClient>, nodes: Arc<StoragePool>) -> Self {
+        let pool = Mutex::new(PlacementQueue {
             ready: VecDeque::new(),
             batch: BATCH_MIN,
         });
         Self {
-            cluster,
+            meta: cluster,
             nodes,
             pool,
             fetching: tokio::sync::Mutex::new(()),
         }
     }
 
-    fn pool(&self) -> MutexGuard<'_, Pool> {
+    fn pool(&self) -> MutexGuard<'_, PlacementQueue> {
         self.pool.lock()
     }
 
@@ -103,11 +103,11 @@ impl Placements {
     /// Returns a placement for one new chunk.
     ///
     /// # Errors
-    /// No space, or not enough nodes within the deadline.
+    /// The cluster is out of space, or has too few nodes until the deadline.
     pub(crate) async fn take(self: &Arc<Self>) -> Result<Placement, Error> {
-        let avoid = self.nodes.avoid();
+        let avoid = self.nodes.recently_failed();
         if let Some(placement) = self.pop(&avoid) {
-            self.refill_early();
+            self.prefetch();
             return Ok(placement);
         }
         let _guard = self.fetching.lock().await;
@@ -127,7 +127,7 @@ impl Placements {
     }
 
     /// Fetches the next batch in the background when less than a quarter of the current one is left.
-    fn refill_early(self: &Arc<Self>) {
+    fn prefetch(self: &Arc<Self>) {
         let low = {
             let pool = self.pool();
             pool.ready.len() < (pool.batch / 4) as usize
@@ -136,18 +136,18 @@ impl Placements {
             return;
         }
         let this = self.clone();
-        self.cluster.tasks.spawn(async move {
+        self.meta.tasks.spawn(async move {
             let _guard = this.fetching.lock().await;
-            let avoid = this.nodes.avoid();
+            let avoid = this.nodes.recently_failed();
             if let Err(error) = this.fetch(&avoid).await {
-                // The next writer that needs a placement asks again, and reports the error.
-                tracing::debug!(%error, "no placements in advance");
+                // The next writer that needs a placement retries and reports the error.
+                tracing::debug!(%error, "cannot prefetch placements");
             }
         });
     }
 
     async fn fetch(&self, avoid: &[NodeId]) -> Result<(), Error> {
-        let session = self.cluster.session().await?;
+        let session = self.meta.session().await?;
         let count = {
             let mut pool = self.pool();
             let count = pool.batch;
@@ -158,10 +158,10 @@ impl Placements {
             session_id: session.id.0,
             count,
             avoid: convert::replicas_to_wire(avoid),
-            local_host: self.cluster.options.local_host.clone().unwrap_or_default(),
+            local_host: self.meta.options.local_host.clone().unwrap_or_default(),
         };
-        let what = || "choosing storage nodes for new chunks".to_owned();
-        // A second attempt accepts all nodes: one that failed recently is better than none.
+        let operation = || "allocate storage nodes for new chunks".to_owned();
+        // Retries accept all nodes: a node that failed recently is better than none.
         let attempts = AtomicU32::new(0);
         let allocate = |c, mut q: v1::AllocateChunksRequest| {
             if attempts.fetch_add(1, Ordering::Relaxed) > 0 {
@@ -169,33 +169,33 @@ impl Placements {
             }
             async move { metadata(c).allocate_chunks(q).await }
         };
-        let answer = match self.cluster.call(&what, request, allocate).await {
-            Ok(answer) => answer,
+        let response = match self.meta.call(&operation, request, allocate).await {
+            Ok(response) => response,
             Err(error) => {
                 if error.code == ErrorCode::SessionExpired {
-                    self.cluster.session_lost(&session);
+                    self.meta.session_lost(&session);
                 }
                 return Err(error);
             }
         };
         if attempts.into_inner() > 1 {
-            self.nodes.forgive();
+            self.nodes.clear_failures();
         }
-        let addresses = answer
+        let addresses = response
             .nodes
             .into_iter()
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?;
-        self.nodes.learn(addresses);
-        let until = Instant::now() + KEEP_MAX.min(Duration::from_millis(answer.valid_ms));
-        let placements = answer
+        self.nodes.update_nodes(addresses);
+        let until = Instant::now() + MAX_AGE.min(Duration::from_millis(response.valid_ms));
+        let placements = response
             .placements
             .iter()
             .filter(|placement| !placement.nodes.is_empty());
-        let write_quorum = answer.write_quorum;
+        let write_quorum = response.write_quorum;
         let ready = placements.map(|placement| {
             let nodes = convert::replicas(&placement.nodes);
-            Ready {
+            CachedPlacement {
                 placement: Placement {
                     nodes,
                     write_quorum,
@@ -212,9 +212,9 @@ impl Placements {
 mod tests {
     use super::*;
 
-    fn ready(nodes: &[u32], valid: Duration) -> Ready {
+    fn ready(nodes: &[u32], valid: Duration) -> CachedPlacement {
         let nodes = nodes.iter().copied().map(NodeId).collect();
-        Ready {
+        CachedPlacement {
             placement: Placement {
                 nodes,
                 write_quorum: 1,
@@ -224,9 +224,9 @@ mod tests {
     }
 
     #[test]
-    fn old_placements_and_failed_nodes_are_passed_over() {
+    fn expired_placements_and_failed_nodes_are_skipped() {
         let hour = Duration::from_secs(3600);
-        let mut pool = Pool {
+        let mut pool = PlacementQueue {
             ready: [
                 ready(&[1, 2], Duration::ZERO),
                 ready(&[3, 4], hour),
@@ -239,7 +239,7 @@ mod tests {
             pool.take(&[NodeId(3)]).expect("one fits").nodes.as_slice(),
             [NodeId(1), NodeId(4)]
         );
-        assert_eq!(pool.batch, BATCH_MAX / 2, "one was too old");
+        assert_eq!(pool.batch, BATCH_MAX / 2, "one placement expired");
         assert!(pool.take(&[NodeId(3)]).is_none());
         assert!(pool.take(&[]).is_some());
     }

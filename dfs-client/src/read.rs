@@ -1,15 +1,15 @@
-//! Reads a published version.
+//! The read path for committed file versions.
 //!
-//! `window` decides what to fetch ahead, `pipeline` holds the parts of a file, `fetch` gets the verified bytes of a
-//! part from one of the replicas, `locations` finds chunks that have moved, `blocks` serves random reads. No unverified
-//! byte leaves this module.
+//! `window` sizes the read-ahead, `pipeline` holds the fetched parts of a file, `fetch` reads and
+//! verifies a part from a replica, `locations` tracks chunks that have moved, and `blocks` serves
+//! random reads. This module returns only verified data.
 
 mod blocks;
 mod fetch;
-mod latency;
+mod hedge;
 mod locations;
 mod part;
-mod pieces;
+mod buffer_chain;
 mod pipeline;
 mod seek;
 mod window;
@@ -20,39 +20,41 @@ use bytes::Bytes;
 use dfs_common::{Attr, ChunkRef, Layout};
 
 pub(crate) use blocks::{BlockCache, fetch_blocks, fetch_whole};
-pub(crate) use latency::Latencies;
-pub(crate) use locations::Locations;
-pub(crate) use pipeline::ReaderCore;
+pub(crate) use hedge::HedgePolicy;
+pub(crate) use locations::LocationCache;
+pub(crate) use pipeline::ReadPipeline;
 pub use seek::Seek;
 pub(crate) use seek::seek;
 
-use crate::{Error, cluster::Pin, dfs::Shared};
+use crate::{Error, meta_client::VersionPin, client::ClientInner};
 
-/// Chunks up to this size are always fetched whole and verified by SHA-256, so that a small file takes one call.
+/// Chunks up to this size are always fetched whole and verified by SHA-256, so that a small file
+/// takes one RPC.
 const SMALL_BYTES: usize = 128 << 10;
 
-/// An open version of a file. It never changes, whatever happens to the file's name, and the cluster keeps it until
-/// this is dropped.
-pub struct Reader {
+/// A file version opened for reading. Its content is immutable, and it stays pinned until the
+/// reader is dropped, even if the file is unlinked or replaced.
+pub struct FileReader {
     attr: Attr,
-    core: Arc<ReaderCore>,
-    _pin: Pin,
+    pipeline: Arc<ReadPipeline>,
+    _pin: VersionPin,
 }
 
-impl Reader {
-    pub(crate) fn new(shared: Arc<Shared>, attr: Attr, layout: Arc<Layout>, pin: Pin) -> Self {
+impl FileReader {
+    pub(crate) fn new(shared: Arc<ClientInner>, attr: Attr, layout: Arc<Layout>, pin: VersionPin) -> Self {
         Self {
             attr,
-            core: ReaderCore::new(shared, layout),
+            pipeline: ReadPipeline::new(shared, layout),
             _pin: pin,
         }
     }
 
-    /// Another reader of the same version, with read-ahead of its own. They share the list of chunks.
+    /// Returns another reader of the same version with independent read-ahead state. The layout is
+    /// shared.
     #[must_use]
-    pub fn apart(&self) -> Self {
-        let ReaderCore { shared, layout, .. } = &*self.core;
-        let pin = shared.cluster.sessions.pin(layout.file_id());
+    pub fn clone_cursor(&self) -> Self {
+        let ReadPipeline { shared, layout, .. } = &*self.pipeline;
+        let pin = shared.meta.sessions.pin(layout.file_id());
         Self::new(
             Arc::clone(shared),
             self.attr.clone(),
@@ -67,21 +69,22 @@ impl Reader {
         &self.attr
     }
 
-    /// The chunks of this version, and the nodes that have them.
+    /// Returns the chunks of this version and their replica locations.
     #[must_use]
     pub fn layout(&self) -> &Layout {
-        &self.core.layout
+        &self.pipeline.layout
     }
 
-    /// Size of this version, bytes.
+    /// Returns the size of this version in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.core.layout.size()
+        self.pipeline.layout.size()
     }
 
-    /// Finds the next data or hole at or after `offset`, in units of whole chunks; `None` if there is none.
+    /// Returns the offset of the next data or hole at or after `offset`, at chunk granularity, or
+    /// `None` if there is none.
     #[must_use]
-    pub fn seek(&self, offset: u64, what: Seek) -> Option<u64> {
+    pub fn seek(&self, offset: u64, whence: Seek) -> Option<u64> {
         let Layout::Replicated {
             size,
             chunk_size,
@@ -94,15 +97,17 @@ impl Reader {
                 .and_then(|index| chunks.get(index))
                 .is_none_or(ChunkRef::is_hole)
         };
-        seek(*size, (*chunk_size).into(), offset, what, is_hole)
+        seek(*size, (*chunk_size).into(), offset, whence, is_hole)
     }
 
-    /// Reads `len` verified bytes from `offset`; fewer only at the end of the file. Calls may run concurrently.
+    /// Reads `len` verified bytes at `offset`, or fewer at the end of the file. Calls may run
+    /// concurrently.
     ///
     /// # Errors
-    /// Every copy is corrupt (`Io`), or no replica was reachable within the deadline (`Unavailable`).
+    /// `Io` if every replica is corrupt, or `Unavailable` if no replica was reachable before the
+    /// deadline.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
-        self.core
+        self.pipeline
             .read(offset, len)
             .await
             .map_err(|error| error.context(&format!("inode {}", self.attr.ino)))

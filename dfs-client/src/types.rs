@@ -15,7 +15,7 @@ pub struct NewFile {
     pub exclusive: bool,
 }
 
-/// A pipe, socket, device or empty file to make.
+/// A FIFO, socket, device node or empty file to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewNode {
     /// Kind of the inode.
@@ -32,16 +32,16 @@ pub struct NewNode {
 
 /// Result of creating a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Created {
+pub struct CreatedFile {
     /// Attributes of the new file, or of the existing one with this name.
     pub attr: Attr,
-    /// The pending version to write; `None` if the file existed.
+    /// Id of the new file's write lease; `None` if the file already existed.
     pub file_id: Option<FileId>,
     /// Whether the name existed already.
     pub existed: bool,
-    /// The session that the pending version belongs to.
+    /// The session that holds the write lease.
     pub session: SessionId,
-    /// Attributes of the directory after the change, if the leader tells them.
+    /// Attributes of the parent directory after the change, if the response includes them.
     pub dir: Option<Attr>,
 }
 
@@ -78,7 +78,7 @@ pub struct DirPage {
     pub parent: InodeId,
 }
 
-/// Space and number of inodes of the cluster.
+/// Space usage and inode count of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StatFs {
     /// Raw capacity of all live nodes, bytes.
@@ -89,7 +89,7 @@ pub struct StatFs {
     pub available_bytes: u64,
     /// Number of inodes in use.
     pub inodes: u64,
-    /// Copies of each chunk. Raw bytes divided by this are what users can store.
+    /// Replication factor. Divide raw bytes by it to get usable bytes.
     pub replication: u32,
 }
 

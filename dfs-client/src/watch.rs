@@ -1,5 +1,4 @@
-//! Reports changes made by other clients. The client asks the leader again and again, and the leader answers when there
-//! is a change.
+//! Change notifications, received by long-polling the leader.
 
 use std::time::Duration;
 
@@ -8,79 +7,80 @@ use dfs_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Dfs, Error, cluster::metadata};
+use crate::{Client, Error, meta_client::metadata};
 
-/// Position in the stream of changes up to which this client has received them.
+/// This client's position in the change feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WatchCursor {
     epoch: u64,
-    number: u64,
+    seq: u64,
 }
 
-/// Changes made by others.
+/// A batch of changes from the change feed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Changes {
-    /// The leader no longer knows which changes were made: everything that is cached may be out of date.
+pub struct ChangeSet {
+    /// The leader no longer has the changes since the cursor, so all caches must be invalidated.
     pub is_reset: bool,
     /// Directory and name of each entry that was created, removed or replaced.
     pub entries: Vec<(InodeId, Vec<u8>)>,
     /// Inodes whose attributes or content have changed, and deleted ones.
     pub inodes: Vec<InodeId>,
-    /// All changes acknowledged before this moment were received; `None` if there are more to ask for.
+    /// Every change acknowledged before this instant has been received; `None` if more changes are
+    /// waiting.
     pub as_of: Option<std::time::Instant>,
 }
 
-impl Dfs {
-    /// Returns the changes after `cursor`, and moves it forward. Without changes it waits for `wait`, at most a second.
-    /// With `own` the result includes the changes made by this client.
+impl Client {
+    /// Returns the changes after `cursor` and advances it. If there are none, waits up to `wait`
+    /// (at most 1 s). With `own`, includes this client's own changes.
     ///
     /// # Errors
-    /// No leader answers before `deadline`. Earlier results stay valid until their time is up.
+    /// No leader responds before `deadline`. Earlier results remain valid until they expire.
     ///
     /// # Cancel safety
-    /// If the call is dropped, `cursor` does not move.
+    /// If the future is dropped, `cursor` is unchanged.
     pub async fn watch(
         &self,
         cursor: &mut WatchCursor,
         own: bool,
         wait: Duration,
         deadline: std::time::Instant,
-    ) -> Result<Changes, Error> {
-        let cluster = &self.shared.cluster;
+    ) -> Result<ChangeSet, Error> {
+        let cluster = &self.inner.meta;
         let session = cluster.session().await?;
         let request = v1::WatchRequest {
             session_id: if own { 0 } else { session.id.0 },
             epoch: cursor.epoch,
-            number: cursor.number,
+            seq: cursor.seq,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
         };
-        // Start of the attempt that was answered.
-        let asked = Mutex::new(std::time::Instant::now());
-        let what = || "watching for changes".to_owned();
-        let ask = |channel, request| {
-            *asked.lock() = std::time::Instant::now();
+        // Start time of the latest attempt.
+        let sent_at = Mutex::new(std::time::Instant::now());
+        let operation = || "watch for changes".to_owned();
+        let rpc = |channel, request| {
+            *sent_at.lock() = std::time::Instant::now();
             async move { metadata(channel).watch(request).await }
         };
-        let answer = cluster
-            .call_until(Instant::from_std(deadline), &what, request, ask)
+        let response = cluster
+            .call_until(Instant::from_std(deadline), &operation, request, rpc)
             .await;
-        let answer = answer.map_err(|failed| failed.error)?;
+        let response = response.map_err(|failed| failed.error)?;
         *cursor = WatchCursor {
-            epoch: answer.epoch,
-            number: answer.number,
+            epoch: response.epoch,
+            seq: response.seq,
         };
-        let asked = *asked.lock();
-        Ok(Changes {
-            is_reset: answer.reset,
-            entries: answer
+        let sent_at = *sent_at.lock();
+        Ok(ChangeSet {
+            is_reset: response.reset,
+            entries: response
                 .entries
                 .into_iter()
                 .map(|entry| (InodeId(entry.parent), entry.name.to_vec()))
                 .collect(),
-            inodes: answer.inodes.into_iter().map(InodeId).collect(),
-            as_of: answer
+            inodes: response.inodes.into_iter().map(InodeId).collect(),
+            as_of: response
                 .complete
-                .then(|| asked + Duration::from_micros(answer.as_of_us)),
+                .then(|| sent_at + Duration::from_micros(response.as_of_us)),
         })
     }
 }

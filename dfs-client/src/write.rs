@@ -1,25 +1,26 @@
-//! Writes a new version of a file.
+//! The write path: builds and commits a new version of a file.
 //!
 //! ```text
-//!   write_at ──► open chunk (buffer) ──full──► sending ──quorum──► stored ──publish──► recorded
+//!   write_at ──► open chunk (buffer) ──full──► sending ──quorum──► stored ──commit──► recorded
 //!                    ▲   ▲                        │                   │
 //!                    │   └──────── copied ────────┘ rewritten         │ rewritten: fetched and verified
 //!                    └────────────────────────────────────────────────┘
 //! ```
 //!
-//! Invariants: bytes are copied once, into the buffer. A chunk that was sent never changes; rewriting it makes a new
-//! chunk. After the first failed upload or commit the writer stays failed. Lock: an operation holds `Core::state` until
-//! it is done, also while it waits, so the operations on one file are ordered.
+//! Invariants: data is copied once, into the buffer. An uploaded chunk is immutable, so rewriting
+//! it creates a new chunk. The first failed upload or commit poisons the writer. Each operation
+//! holds `WriterInner::state` until it completes, even across awaits, so the operations on one file
+//! are serialized.
 
 mod buffer;
-mod fill;
-mod publish;
+mod buffering;
+mod commit;
 mod ranges;
-mod save;
+mod background_commit;
 mod slot;
-mod spill;
-mod store;
-mod view;
+mod eviction;
+mod upload;
+mod read_back;
 
 use std::sync::{
     Arc, OnceLock,
@@ -34,86 +35,89 @@ use dfs_common::{
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 
 pub(crate) use buffer::{BufferPool, TailCache};
-pub(crate) use publish::rows;
-pub(crate) use spill::Writers;
-pub(crate) use store::store;
+pub(crate) use commit::rows;
+pub(crate) use eviction::WriterRegistry;
+pub(crate) use upload::store;
 
 use crate::{
-    Error, Reader, Seek,
-    cluster::{Pin, Session},
-    dfs::Shared,
+    Error, FileReader, Seek,
+    meta_client::{VersionPin, Session},
+    client::ClientInner,
 };
-use ranges::Sources;
-use save::{Failures, Occasion};
-use slot::Slots;
+use ranges::SharedSources;
+use background_commit::{CommitBackoff, CommitTrigger};
+use slot::SlotMap;
 
-/// Most publications in a row whose answers may be lost while the writer still recognizes its own versions.
-const LOST_ANSWERS_MAX: u64 = 16;
+/// Maximum number of consecutive commit responses that may be lost before the writer stops
+/// recognizing its own versions.
+const LOST_RESPONSES_MAX: u64 = 16;
 
-/// A version of a file that is being written. All write handles of an inode share one writer.
+/// A file opened for writing. All write handles of an inode share one writer.
 ///
-/// Dropping it also ends the pending version, like [`Writer::finish`] and [`Writer::abort`].
-pub struct Writer {
-    core: Arc<Core>,
+/// Dropping the writer releases its write lease, as do [`FileWriter::finish`] and
+/// [`FileWriter::abort`].
+pub struct FileWriter {
+    inner: Arc<WriterInner>,
 }
 
-pub(crate) struct Core {
-    shared: Arc<Shared>,
+pub(crate) struct WriterInner {
+    shared: Arc<ClientInner>,
     session: Arc<Session>,
     ino: InodeId,
     chunk_size: u64,
-    state: Mutex<State>,
+    state: Mutex<WriterState>,
     size: AtomicU64,
     dirty: AtomicBool,
-    /// Whether there is a pending version, readable without waiting for `state`.
-    is_pending: AtomicBool,
+    /// Whether a write lease is held. Readable without locking `state`.
+    has_lease: AtomicBool,
     failed: Arc<OnceLock<Error>>,
     attempts: Arc<AtomicU64>,
-    /// Versions that may have been published by saves whose answers were lost, since the last answer to a publication.
-    unanswered: parking_lot::Mutex<Vec<FileId>>,
-    /// Attributes of the directory after the last publication, if its caller has not taken them.
+    /// Versions that background commits with lost responses may have created since the last
+    /// acknowledged commit.
+    unacknowledged: parking_lot::Mutex<Vec<FileId>>,
+    /// Attributes of the parent directory after the last commit, until the caller takes them.
     dir: parking_lot::Mutex<Option<Attr>>,
     /// Limits the chunks in flight.
     uploads: Arc<Semaphore>,
-    /// Time of the last write, see [`Writers`].
+    /// Time of the last write, see [`WriterRegistry`].
     used_ms: AtomicU64,
 }
 
-struct State {
-    slots: Slots,
-    /// Counts writes, to find the open chunk that was written longest ago.
+struct WriterState {
+    slots: SlotMap,
+    /// Write counter, for finding the least recently written open chunk.
     turn: u64,
-    /// The pending version; `None` after it has ended.
+    /// The write lease; `None` after it has been released.
     pending: Option<FileId>,
-    /// Attributes at the last publication, or at the start.
+    /// Attributes at the last commit, or when the writer was opened.
     attr: Attr,
-    /// Whether `slots` was equal to the published content when `dirty` was last cleared.
-    published: bool,
-    /// Keeps the version that the stored chunks belong to: at first the one that the writer started from, then the one
-    /// published last. The next version refers to its chunks.
-    base: Option<Pin>,
-    /// Keeps the versions from which chunks were taken over.
-    sources: Sources,
-    /// Number of versions that `pending` has published.
-    publications: u64,
-    save_failures: Failures,
+    /// Whether `slots` matched the committed content when `dirty` was last cleared.
+    committed: bool,
+    /// Pins the version whose chunks the next commit reuses: initially the one opened, then the one
+    /// last committed.
+    base: Option<VersionPin>,
+    /// Pins the versions whose chunks were shared into this file.
+    sources: SharedSources,
+    /// Number of commits made under the current write lease.
+    commits: u64,
+    commit_backoff: CommitBackoff,
 }
 
-/// Starting point of a writer.
-pub(crate) struct Start {
+/// Initial state of a writer.
+pub(crate) struct WriterInit {
     pub(crate) session: Arc<Session>,
     pub(crate) file_id: FileId,
     pub(crate) attr: Attr,
-    pub(crate) base: Option<(Layout, Pin)>,
-    /// Whether this content is the published one.
-    pub(crate) published: bool,
+    pub(crate) base: Option<(Layout, VersionPin)>,
+    /// Whether the initial content is already committed.
+    pub(crate) committed: bool,
 }
 
-impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>, cluster_chunk_size: u32, start: Start) -> Self {
+impl FileWriter {
+    pub(crate) fn new(shared: Arc<ClientInner>, cluster_chunk_size: u32, start: WriterInit) -> Self {
         let mut chunk_size = cluster_chunk_size;
         let mut size = 0;
-        let mut slots = Slots::default();
+        let mut slots = SlotMap::default();
         let mut pin = None;
         if let Some((
             Layout::Replicated {
@@ -127,81 +131,83 @@ impl Writer {
         {
             chunk_size = c;
             size = s;
-            slots = Slots::from_stored(chunks);
+            slots = SlotMap::from_stored(chunks);
             pin = Some(base);
         }
-        let known = start.attr.file_id.filter(|_| start.published);
-        let pin = pin.or_else(|| known.map(|published| shared.cluster.sessions.pin(published)));
+        let known = start.attr.file_id.filter(|_| start.committed);
+        let pin = pin.or_else(|| known.map(|committed| shared.meta.sessions.pin(committed)));
         let uploads = Arc::new(Semaphore::new(shared.options.parallel_uploads.max(1)));
-        let state = State {
+        let state = WriterState {
             slots,
             turn: 0,
             pending: Some(start.file_id),
             attr: start.attr.clone(),
-            published: start.published,
+            committed: start.committed,
             base: pin,
-            sources: Sources::default(),
-            publications: 0,
-            save_failures: Failures::default(),
+            sources: SharedSources::default(),
+            commits: 0,
+            commit_backoff: CommitBackoff::default(),
         };
-        let core = Core {
+        let core = WriterInner {
             shared,
             session: start.session,
             ino: start.attr.ino,
             chunk_size: chunk_size.into(),
             state: Mutex::new(state),
             size: AtomicU64::new(size),
-            dirty: AtomicBool::new(!start.published),
-            is_pending: AtomicBool::new(true),
+            dirty: AtomicBool::new(!start.committed),
+            has_lease: AtomicBool::new(true),
             failed: Arc::default(),
             attempts: Arc::default(),
-            unanswered: parking_lot::Mutex::default(),
+            unacknowledged: parking_lot::Mutex::default(),
             dir: parking_lot::Mutex::default(),
             uploads,
             used_ms: AtomicU64::new(0),
         };
         let core = Arc::new(core);
         core.shared.writers.add(&core);
-        Self { core }
+        Self { inner: core }
     }
 
     /// Inode of the file.
     #[must_use]
     pub fn ino(&self) -> InodeId {
-        self.core.ino
+        self.inner.ino
     }
 
-    /// Writes `data` at `offset`. Waits while the memory budget is used up or too many chunks are in flight.
+    /// Writes `data` at `offset`. Waits while the memory budget is exhausted or too many chunks are
+    /// in flight.
     ///
     /// # Errors
-    /// The writer has failed. All later calls return the same error. `TooLarge` does not make the writer fail.
+    /// `TooLarge`, which leaves the writer usable. Any other error poisons the writer, and all
+    /// later calls return it.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
-        let state = self.core.lock().await?;
+        let state = self.inner.lock().await?;
         self.write_locked(state, offset, data).await
     }
 
-    /// Writes `data` at the end, after all earlier writes are done.
+    /// Writes `data` at the end of the file, after all earlier writes.
     ///
     /// # Errors
-    /// As [`Writer::write_at`].
+    /// Same as [`FileWriter::write_at`].
     pub async fn append(&self, data: &[u8]) -> Result<(), Error> {
-        let state = self.core.lock().await?;
+        let state = self.inner.lock().await?;
         self.write_locked(state, self.size(), data).await
     }
 
     async fn write_locked(
         &self,
-        mut state: MutexGuard<'_, State>,
+        mut state: MutexGuard<'_, WriterState>,
         offset: u64,
         data: &[u8],
     ) -> Result<(), Error> {
-        let core = &self.core;
+        let core = &self.inner;
         let end = core.check_size(offset.checked_add(data.len() as u64))?;
         if data.is_empty() {
             return Ok(());
         }
         core.dirty.store(true, Ordering::Release);
-        core.shared.writers.note_use(core);
+        core.shared.writers.record_use(core);
         state.slots.reap();
         let mut at = offset;
         let mut rest = data;
@@ -221,24 +227,25 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads `len` bytes from `offset` as written so far, published or not; fewer only at the end.
+    /// Reads `len` bytes at `offset`, including uncommitted writes, or fewer at the end of the
+    /// file.
     ///
     /// # Errors
-    /// The writer has failed, or stored bytes cannot be read back.
+    /// The writer is poisoned, or stored data cannot be read back.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
-        self.core.view(offset, len).await
+        self.inner.read_back(offset, len).await
     }
 
-    /// Changes the size of the content to `size` bytes.
+    /// Truncates or extends the file to `size` bytes.
     ///
     /// # Errors
-    /// As [`Writer::write_at`].
+    /// Same as [`FileWriter::write_at`].
     pub async fn truncate(&self, size: u64) -> Result<(), Error> {
-        let core = &self.core;
+        let core = &self.inner;
         core.check_size(Some(size))?;
         let mut state = core.lock().await?;
-        // Truncation to 0 counts as a change even if the content is empty: another writer may have published something
-        // in the meantime.
+        // Truncating to 0 is a change even if the content is empty, because another writer may have
+        // committed since.
         if size == self.size() && size > 0 {
             return Ok(());
         }
@@ -248,216 +255,225 @@ impl Writer {
             .map_err(|error| core.fail(error))
     }
 
-    /// Takes over content of a published version without transferring it: both files then refer to the same chunks.
-    /// Returns how many of the `len` bytes from `from_offset` are now at `offset`, counted from the start. Only whole
-    /// chunks can be shared, and a shorter last one if it also becomes the end of this file. The result is 0 if the
-    /// offsets do not lie on chunk borders or the chunk sizes differ; the caller then has to read and write.
+    /// Clones `len` bytes at `from_offset` of a committed version to `offset` by sharing chunks,
+    /// without transferring data. Returns the number of leading bytes cloned. Only whole chunks can
+    /// be shared, plus a short last chunk if it also becomes the end of this file. Returns 0 if the
+    /// offsets are not chunk-aligned or the chunk sizes differ; the caller must then copy the data.
     ///
     /// # Errors
-    /// As [`Writer::write_at`].
+    /// Same as [`FileWriter::write_at`].
     pub async fn share_from(
         &self,
-        from: &Reader,
+        from: &FileReader,
         from_offset: u64,
         offset: u64,
         len: u64,
     ) -> Result<u64, Error> {
-        self.core
+        self.inner
             .share(from.layout(), from_offset, offset, len)
             .await
     }
 
-    /// Fills `len` bytes from `offset` with zeros. Chunks that lie completely in the range take no space any more. The
-    /// size does not change.
+    /// Zeroes `len` bytes at `offset` without changing the size. Chunks entirely within the range
+    /// become holes.
     ///
     /// # Errors
-    /// As [`Writer::write_at`].
+    /// Same as [`FileWriter::write_at`].
     pub async fn zero_range(&self, offset: u64, len: u64) -> Result<(), Error> {
-        self.core.zero(offset, len).await
+        self.inner.zero(offset, len).await
     }
 
-    /// Finds the next data or hole at or after `offset`, in units of whole chunks; `None` if there is none.
+    /// Returns the offset of the next data or hole at or after `offset`, at chunk granularity, or
+    /// `None` if there is none.
     ///
     /// # Errors
-    /// The writer has failed.
-    pub async fn seek(&self, offset: u64, what: Seek) -> Result<Option<u64>, Error> {
-        self.core.seek(offset, what).await
+    /// The writer is poisoned.
+    pub async fn seek(&self, offset: u64, whence: Seek) -> Result<Option<u64>, Error> {
+        self.inner.seek(offset, whence).await
     }
 
-    /// Size of the content written so far, bytes. Never waits.
+    /// Returns the size in bytes, including uncommitted writes. Does not block.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.core.size.load(Ordering::Acquire)
+        self.inner.size.load(Ordering::Acquire)
     }
 
-    /// Size of the chunks of this file, bytes.
+    /// Returns this file's chunk size in bytes.
     #[must_use]
     pub fn chunk_size(&self) -> u64 {
-        self.core.chunk_size
+        self.inner.chunk_size
     }
 
-    /// Attributes of the version that this writer has published last, or started from.
+    /// Returns the attributes of the version that this writer last committed or started from.
     pub async fn attr(&self) -> Attr {
-        self.core.state.lock().await.attr.clone()
+        self.inner.state.lock().await.attr.clone()
     }
 
-    /// Attributes of the directory after the publication that was just answered, if the leader has told them. Never waits.
+    /// Takes the parent directory's attributes from the last commit response, if it included them.
+    /// Does not block.
     #[must_use]
     pub fn take_dir(&self) -> Option<Attr> {
-        self.core.dir.lock().take()
+        self.inner.dir.lock().take()
     }
 
-    /// Whether there are unpublished changes. Never waits.
+    /// Returns whether there are uncommitted changes. Does not block.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        self.core.dirty.load(Ordering::Acquire)
+        self.inner.dirty.load(Ordering::Acquire)
     }
 
-    /// Makes the writer fail, because a part of the data could not be written. Never waits.
-    pub fn spoil(&self, why: &str) {
-        self.core.fail(Error::new(ErrorCode::Io, why));
+    /// Poisons the writer because some data could not be written, so that all later operations
+    /// fail. Does not block.
+    pub fn poison(&self, why: &str) {
+        self.inner.fail(Error::new(ErrorCode::Io, why));
     }
 
-    /// Whether the session has ended, and with it the pending version, so that all later writes fail. Never waits.
+    /// Returns whether the session, and with it the write lease, has expired, so that all later
+    /// writes fail. Does not block.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
-        self.core.session.is_lost()
+    pub fn is_session_expired(&self) -> bool {
+        self.inner.session.is_lost()
     }
 
-    /// Whether the session may have ended without this client knowing it, because it was not renewed within its lease.
-    /// Reads a clock and never waits.
+    /// Returns whether the session was not renewed in time and may have expired without this client
+    /// knowing. Does not block.
     #[must_use]
-    pub fn may_have_ended(&self) -> bool {
-        self.core.session.is_overdue()
+    pub fn session_may_be_expired(&self) -> bool {
+        self.inner.session.lease_may_be_expired()
     }
 
-    /// Finds out whether the session has ended, if [`Writer::may_have_ended`]. To be called before the first change
-    /// since the last publication, because a change in an ended session is lost. Waits at most for one deadline; then the
-    /// question stays open, and the next publication answers it.
-    pub async fn confirm(&self) {
-        self.core.shared.cluster.confirm(&self.core.session).await;
+    /// Checks with the leader whether the session has expired, if
+    /// [`FileWriter::session_may_be_expired`]. Call this before the first change after a commit,
+    /// because changes in an expired session are lost. Gives up after one deadline, leaving the
+    /// next commit to find out.
+    pub async fn verify_session(&self) {
+        self.inner.shared.meta.verify_session(&self.inner.session).await;
     }
 
-    /// The error with which the writer has failed, if any. Never waits.
+    /// Returns the error that poisoned the writer, if any. Does not block.
     #[must_use]
     pub fn failure(&self) -> Option<Error> {
-        self.core.failed.get().cloned()
+        self.inner.failed.get().cloned()
     }
 
-    /// Makes everything written so far durable and visible to all. The writer stays open. Without changes it returns
-    /// the attributes of the last publication. `set` becomes visible together with the content; if it has no
-    /// modification time, the leader's clock provides one.
+    /// Makes all writes so far durable and visible to other clients. The writer stays open. If
+    /// nothing has changed, returns the attributes of the last commit. `set` is applied atomically
+    /// with the content; if it has no mtime, the leader's clock supplies one.
     ///
     /// # Errors
-    /// `AlreadyExists` if the file is new and empty, and another client has published a file under its name, which stays;
-    /// the writer can still be used. Otherwise the writer has failed: a chunk could not be stored, the commit was refused,
-    /// or the session has ended.
-    pub async fn publish(&self, set: SetAttr) -> Result<Attr, Error> {
-        self.core.publish(set, false).await
+    /// `AlreadyExists` if the file is new and empty and another client has committed a file under
+    /// its name; that file stays, and the writer remains usable. Any other error (a failed upload,
+    /// a rejected commit, an expired session) poisons the writer.
+    pub async fn commit(&self, set: SetAttr) -> Result<Attr, Error> {
+        self.inner.commit(set, false).await
     }
 
-    /// Does the work of [`Writer::publish`] and [`Writer::finish`] in one call to the metadata leader. Writing is still
-    /// possible afterwards: it opens a new pending version, which takes one more call.
+    /// Combines [`FileWriter::commit`] and [`FileWriter::finish`] in one RPC. A later write
+    /// acquires a new write lease, at the cost of one more RPC.
     ///
     /// # Errors
-    /// As [`Writer::publish`].
-    pub async fn publish_and_finish(&self, set: SetAttr) -> Result<Attr, Error> {
-        self.core.publish(set, true).await
+    /// Same as [`FileWriter::commit`].
+    pub async fn commit_and_finish(&self, set: SetAttr) -> Result<Attr, Error> {
+        self.inner.commit(set, true).await
     }
 
-    /// Like [`Writer::publish`], for a program that has not asked for it: a failure does not make the writer fail, and
-    /// nothing is replaced that another client has published. `current` is the current version of the file, which the
-    /// caller has just asked for, so that no write waits here while the metadata is away. `is_wanted` is asked when no write
-    /// is in progress. Returns `None` if nothing was published.
+    /// Commits without a request from the application. Unlike [`FileWriter::commit`], a failure
+    /// does not poison the writer, and another client's commit is never overwritten. `current` is
+    /// the file's current version, which the caller has just fetched so that writes do not block
+    /// here during a metadata outage. `is_wanted` is evaluated while no write is in progress.
+    /// Returns `None` if nothing was committed.
     ///
     /// # Errors
-    /// Why it could not be published. If chunks may have been stored in vain, the next calls do nothing for some time, which
-    /// doubles with each further error.
-    pub async fn save(
+    /// The commit failed. If chunks may have been uploaded in vain, later calls do nothing for a
+    /// backoff period that doubles with each error.
+    pub async fn background_commit(
         &self,
         current: Option<FileId>,
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
     ) -> Result<Option<Attr>, Error> {
-        self.core
-            .save(Occasion::Regular, current, set, is_wanted)
+        self.inner
+            .background_commit(CommitTrigger::Periodic, current, set, is_wanted)
             .await
     }
 
-    /// Like [`Writer::save`], before another process takes over and while nobody writes: it is also tried soon after a
-    /// failure, and may take as long as [`Writer::publish`].
+    /// Like [`FileWriter::background_commit`], for use before a mount takeover, when no writes are
+    /// in progress. Ignores the backoff and may take as long as [`FileWriter::commit`].
     ///
     /// # Errors
-    /// As [`Writer::save`].
-    pub async fn save_last(
+    /// Same as [`FileWriter::background_commit`].
+    pub async fn commit_before_takeover(
         &self,
         current: Option<FileId>,
         set: SetAttr,
     ) -> Result<Option<Attr>, Error> {
-        self.core.save(Occasion::Last, current, set, || true).await
+        self.inner.background_commit(CommitTrigger::Takeover, current, set, || true).await
     }
 
-    /// Whether a [`Writer::save`] that has not been answered may have published `version`. Never waits.
+    /// Returns whether a [`FileWriter::background_commit`] whose response was lost may have created
+    /// `version`. Does not block.
     #[must_use]
-    pub fn may_have_saved(&self, version: FileId) -> bool {
-        self.core.unanswered.lock().contains(&version)
+    pub fn may_have_committed(&self, version: FileId) -> bool {
+        self.inner.unacknowledged.lock().contains(&version)
     }
 
-    /// Whether the cluster knows the pending version, and therefore keeps the file for this writer if its name is
-    /// removed. False after [`Writer::publish_and_finish`], until later writes are sent. Never waits.
+    /// Returns whether the writer holds a write lease, which keeps the file alive if it is
+    /// unlinked. False after [`FileWriter::commit_and_finish`] until later writes are uploaded.
+    /// Does not block.
     #[must_use]
-    pub fn is_held(&self) -> bool {
-        self.core.is_pending.load(Ordering::Acquire)
+    pub fn has_lease(&self) -> bool {
+        self.inner.has_lease.load(Ordering::Acquire)
     }
 
-    /// Opens a pending version in the cluster, if there is none.
+    /// Acquires a write lease unless one is held.
     ///
     /// # Errors
-    /// The writer has failed; `NotFound` if the file is already deleted.
-    pub async fn hold(&self) -> Result<(), Error> {
-        let mut state = self.core.lock().await?;
-        self.core.pending(&mut state).await.map(drop)
+    /// The writer is poisoned, or `NotFound` if the file has been deleted.
+    pub async fn acquire_lease(&self) -> Result<(), Error> {
+        let mut state = self.inner.lock().await?;
+        self.inner.ensure_lease(&mut state).await.map(drop)
     }
 
-    /// Ends the pending version. Published content stays, unpublished changes are lost. The cluster is informed in the
-    /// background; if that fails, the version ends with the session.
+    /// Releases the write lease in the background, discarding uncommitted changes. If the release
+    /// fails, the lease expires with the session.
     pub async fn finish(&self) {
-        let mut state = self.core.state.lock().await;
-        self.core.end(&mut state);
+        let mut state = self.inner.state.lock().await;
+        self.inner.release_lease(&mut state);
     }
 
-    /// Discards unpublished changes and ends the pending version. Later operations fail with `Stale`. A new file that
-    /// was never published disappears.
+    /// Discards uncommitted changes and releases the write lease. Later operations fail with
+    /// `NoWriteLease`. A new file that was never committed disappears.
     pub async fn abort(&self) {
-        let mut state = self.core.state.lock().await;
+        let mut state = self.inner.state.lock().await;
         let stale = || {
             Error::new(
-                ErrorCode::Stale,
-                format!("writing inode {}: the writer was aborted", self.core.ino),
+                ErrorCode::NoWriteLease,
+                format!("writing inode {}: the writer was aborted", self.inner.ino),
             )
         };
-        self.core.failed.get_or_init(stale);
-        self.core.dirty.store(false, Ordering::Release);
-        state.slots = Slots::default();
-        self.core.end(&mut state);
+        self.inner.failed.get_or_init(stale);
+        self.inner.dirty.store(false, Ordering::Release);
+        state.slots = SlotMap::default();
+        self.inner.release_lease(&mut state);
     }
 }
 
-impl State {
-    /// Notes that version `made` was published if `pending` has made it. Answers to earlier publications may be lost.
-    fn count_publication(&mut self, pending: FileId, made: FileId) -> bool {
-        let numbers = self.publications..self.publications + LOST_ANSWERS_MAX;
+impl WriterState {
+    /// Counts version `made` as committed if it was created under the lease `pending`. Responses to
+    /// earlier commits may have been lost.
+    fn count_commit(&mut self, pending: FileId, made: FileId) -> bool {
+        let numbers = self.commits..self.commits + LOST_RESPONSES_MAX;
         let number = numbers
             .into_iter()
-            .find(|number| pending.publication(*number) == made);
-        self.publications = number.map_or(self.publications, |number| number + 1);
+            .find(|number| pending.commit_id(*number) == made);
+        self.commits = number.map_or(self.commits, |number| number + 1);
         number.is_some()
     }
 }
 
-impl Core {
-    /// Locks the state, unless the writer has failed.
-    async fn lock(&self) -> Result<MutexGuard<'_, State>, Error> {
+impl WriterInner {
+    /// Locks the state, unless the writer is poisoned.
+    async fn lock(&self) -> Result<MutexGuard<'_, WriterState>, Error> {
         self.check()?;
         let state = self.state.lock().await;
         self.check()?;
@@ -477,7 +493,7 @@ impl Core {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Makes the writer fail; the first error is kept.
+    /// Poisons the writer, keeping the first error.
     fn fail(&self, error: Error) -> Error {
         self.failed
             .get_or_init(|| error.context(&format!("writing inode {}", self.ino)))
@@ -498,10 +514,10 @@ impl Core {
     }
 }
 
-impl Drop for Core {
+impl Drop for WriterInner {
     fn drop(&mut self) {
         if let Some(file_id) = self.state.get_mut().pending.take() {
-            self.shared.cluster.abandon(&self.session, file_id);
+            self.shared.meta.release_lease(&self.session, file_id);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Inode attributes as POSIX programs know them.
+//! POSIX inode attributes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{FileId, InodeId};
 
-/// What an inode is.
+/// The type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum FileKind {
     /// Regular file.
@@ -38,7 +38,7 @@ pub struct Attr {
     pub gid: u32,
     /// Size in bytes; for a symbolic link, the length of its target.
     pub size: u64,
-    /// Number of names; for a directory, 2 plus the number of its subdirectories.
+    /// Number of hard links; for a directory, 2 plus the number of its subdirectories.
     pub nlink: u32,
     /// Access time in nanoseconds.
     pub atime_ns: i64,
@@ -48,36 +48,37 @@ pub struct Attr {
     pub ctime_ns: i64,
     /// Device number of a device node.
     pub rdev: u32,
-    /// Grows with every change of the inode.
+    /// Incremented by every change to the inode.
     pub generation: u64,
-    /// Published version of a file; `None` before the first publication and for everything that is not a file.
+    /// Committed version of a regular file; `None` before the first commit and for other inode
+    /// types.
     pub file_id: Option<FileId>,
 }
 
-/// A time to set.
+/// The new value of a timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SetTime {
     /// The metadata leader's clock.
     Now,
     /// Nanoseconds since the Unix epoch.
     At(i64),
-    /// `at_ns`, for a file whose last change is published only now. Programs have already seen the time of that change,
-    /// so it must stay the same.
-    Told {
+    /// Like `At`, for a write that is committed after it happened. Applications have already
+    /// observed the ctime of that write, so the commit must preserve it.
+    Observed {
         /// Nanoseconds since the Unix epoch.
         at_ns: i64,
-        /// The change time that programs have seen, nanoseconds since the Unix epoch.
-        changed_ns: i64,
+        /// The ctime that applications have observed, in nanoseconds since the Unix epoch.
+        ctime_ns: i64,
     },
 }
 
 impl SetTime {
-    /// The time in nanoseconds since the Unix epoch, if it is `now_ns` now.
+    /// Resolves to nanoseconds since the Unix epoch, given the current time `now_ns`.
     #[must_use]
     pub fn at(self, now_ns: i64) -> i64 {
         match self {
             Self::Now => now_ns,
-            Self::At(at_ns) | Self::Told { at_ns, .. } => at_ns,
+            Self::At(at_ns) | Self::Observed { at_ns, .. } => at_ns,
         }
     }
 }

@@ -10,14 +10,14 @@ use rand::Rng;
 
 /// Shape of a retry schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Policy {
+pub struct BackoffPolicy {
     /// Upper bound of the first delay.
     pub initial: Duration,
     /// Upper bound of every delay.
     pub max: Duration,
 }
 
-impl Default for Policy {
+impl Default for BackoffPolicy {
     /// 100 ms to 5 s.
     fn default() -> Self {
         Self {
@@ -27,27 +27,27 @@ impl Default for Policy {
     }
 }
 
-/// State of one retry loop.
+/// Backoff state of one retry loop.
 #[derive(Clone, Debug)]
 pub struct Backoff {
-    policy: Policy,
+    policy: BackoffPolicy,
     attempt: u32,
 }
 
 impl Backoff {
-    /// A loop that has not failed yet.
+    /// Creates the state before the first retry.
     #[must_use]
-    pub fn new(policy: Policy) -> Self {
+    pub fn new(policy: BackoffPolicy) -> Self {
         Self { policy, attempt: 0 }
     }
 
-    /// Number of delays drawn so far.
+    /// Number of delays returned so far.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempt
     }
 
-    /// The next delay, drawn with `rng`.
+    /// Returns the next delay, with jitter from `rng`.
     pub fn next_delay<R: Rng + ?Sized>(&mut self, rng: &mut R) -> Duration {
         let ceiling = self
             .policy
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn delays_grow_and_stay_within_bounds() {
-        let policy = Policy {
+        let policy = BackoffPolicy {
             initial: Duration::from_millis(100),
             max: Duration::from_secs(1),
         };

@@ -1,10 +1,10 @@
-//! A backup of the metadata as a file: its format, and the check that it is complete.
+//! The file format of metadata backups, and its verification.
 //!
 //! ```text
-//! "DFSBKUP1"  length of head (u32)  head (TOML)  state  |  length of all before (u64)  CRC32C of all before (u32)
+//! "DFSBKUP1"  header length (u32)  header (TOML)  state  |  length of all before (u64)  CRC32C of all before (u32)
 //! ```
-//! Numbers are little-endian. The head can be read without knowing the format of the state, which is that of a
-//! snapshot. A file that is truncated or modified is refused.
+//! Numbers are little-endian. The state has the format of a Raft snapshot; the header can be read
+//! without parsing it. A truncated or modified file is rejected.
 
 use std::io::{self, Read, Write};
 
@@ -12,72 +12,72 @@ use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 
 const MAGIC: &[u8; 8] = b"DFSBKUP1";
-/// A longer head is not plausible.
-const HEAD_BYTES_MAX: u32 = 64 << 10;
-/// Size of [`Checked::trailer`].
+/// Sanity limit for the header length.
+const HEADER_BYTES_MAX: u32 = 64 << 10;
+/// Size of [`ChecksumWriter::trailer`].
 pub const TRAILER_BYTES: usize = 12;
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Description of a backup.
+/// The header of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Head {
+pub struct BackupHeader {
     /// Id of the cluster, in hexadecimal.
     pub cluster_id: String,
-    /// Epoch of the metadata; grows when the cluster is restored or rescued.
+    /// Epoch of the metadata; incremented when the cluster is restored or rescued.
     pub epoch: u64,
     /// Time of the backup, nanoseconds since the Unix epoch.
     pub created_ns: i64,
-    /// Name of the metadata node that made it.
-    pub made_by: String,
-    /// Program version of that node.
+    /// Name of the metadata node that created the backup.
+    pub created_by: String,
+    /// Software version of that node.
     pub version: String,
-    /// Index of the last log entry that it includes.
+    /// Index of the last log entry included in the backup.
     pub last_index: u64,
     /// Term of that entry.
     pub last_term: u64,
     /// Chunk size for new files in bytes.
     pub chunk_size: u32,
-    /// Number of copies that each chunk should have.
+    /// Target number of replicas per chunk.
     pub replication: u32,
-    /// Number of durable copies before a write is acknowledged.
+    /// Number of durable replicas required to acknowledge a write.
     pub write_quorum: u32,
-    /// Number of files, directories and everything else that has a name.
+    /// Number of inodes of all types.
     pub inodes: u64,
-    /// Number of chunks in files.
+    /// Number of chunks referenced by files.
     pub chunks: u64,
     /// Number of storage nodes.
     pub nodes: u64,
-    /// Number of files that were being written.
+    /// Number of write leases, that is, files that were being written.
     pub pending: u64,
 }
 
-/// Why a file is not a usable backup.
+/// An error in reading or verifying a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read the backup: {0}")]
     Io(#[from] io::Error),
-    /// It does not start like a backup.
-    #[error("this is not a backup of dfs metadata, or it was made by an unknown version of dfs")]
-    Foreign,
-    /// It is truncated or was modified.
-    #[error("the backup is damaged: {0}. Use another one")]
-    Damaged(&'static str),
-    /// Its head cannot be parsed.
-    #[error("the head of the backup makes no sense: {0}")]
-    Head(String),
+    /// The file does not start with the magic number.
+    #[error("not a dfs metadata backup, or one created by an unknown version of dfs")]
+    NotABackup,
+    /// The file is truncated or was modified.
+    #[error("the backup is corrupt: {0}; use another backup")]
+    Corrupt(&'static str),
+    /// The header cannot be parsed.
+    #[error("cannot parse the backup header: {0}")]
+    BackupHeader(String),
 }
 
-/// Counts and checksums the bytes that pass through it, for the trailer of a backup or a snapshot.
+/// Counts and checksums the bytes written through it, for the trailer of a backup or a snapshot.
 #[derive(Debug)]
-pub struct Checked<T> {
+pub struct ChecksumWriter<T> {
     inner: T,
     digest: Digest,
     length: u64,
 }
 
-impl<T> Checked<T> {
-    /// Counts from here on what is written to `inner`.
+impl<T> ChecksumWriter<T> {
+    /// Wraps `inner`.
     pub fn new(inner: T) -> Self {
         Self {
             inner,
@@ -86,7 +86,7 @@ impl<T> Checked<T> {
         }
     }
 
-    /// The number of bytes so far (u64) and their CRC32C (u32).
+    /// Encodes the number of bytes written so far (u64) and their CRC32C (u32).
     #[must_use]
     pub fn trailer(&self) -> [u8; TRAILER_BYTES] {
         let crc = u32::try_from(self.digest.finalize()).expect("a 32-bit CRC fits");
@@ -96,17 +96,17 @@ impl<T> Checked<T> {
         trailer
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn record(&mut self, bytes: &[u8]) {
         self.digest.update(bytes);
         self.length += bytes.len() as u64;
     }
 }
 
-impl<W: Write> Checked<W> {
-    /// Writes the trailer, and returns the sink.
+impl<W: Write> ChecksumWriter<W> {
+    /// Writes the trailer and returns the inner writer.
     ///
     /// # Errors
-    /// Those of the sink.
+    /// Fails if the inner writer fails.
     pub fn finish(mut self) -> io::Result<W> {
         let trailer = self.trailer();
         self.inner.write_all(&trailer)?;
@@ -114,10 +114,10 @@ impl<W: Write> Checked<W> {
     }
 }
 
-impl<W: Write> Write for Checked<W> {
+impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
-        self.note(&bytes[..written]);
+        self.record(&bytes[..written]);
         Ok(written)
     }
 
@@ -126,100 +126,103 @@ impl<W: Write> Write for Checked<W> {
     }
 }
 
-/// Writes a backup to `sink`. `state` writes the state.
+/// Writes a backup to `sink`, calling `state` to serialize the state.
 ///
 /// # Errors
-/// Those of the sink and of `state`.
+/// Fails if `sink` or `state` fails.
 pub fn write<W: Write>(
     sink: W,
-    head: &Head,
-    state: impl FnOnce(&mut Checked<W>) -> io::Result<()>,
+    header: &BackupHeader,
+    state: impl FnOnce(&mut ChecksumWriter<W>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut out = Checked::new(sink);
-    let head = toml::to_string(head).map_err(io::Error::other)?;
+    let mut out = ChecksumWriter::new(sink);
+    let header = toml::to_string(header).map_err(io::Error::other)?;
     out.write_all(MAGIC)?;
     out.write_all(
-        &u32::try_from(head.len())
+        &u32::try_from(header.len())
             .map_err(io::Error::other)?
             .to_le_bytes(),
     )?;
-    out.write_all(head.as_bytes())?;
+    out.write_all(header.as_bytes())?;
     state(&mut out)?;
     out.finish()?.flush()
 }
 
-/// Reads all of `source` and checks it. Returns the head, and the length in bytes.
+/// Reads `source` to the end and verifies its checksum. Returns the header and the file length in
+/// bytes.
 ///
 /// # Errors
-/// It is no backup, or damaged.
-pub fn verify(source: impl Read) -> Result<(Head, u64), BackupError> {
+/// Fails if `source` is not a backup or is corrupt.
+pub fn verify(source: impl Read) -> Result<(BackupHeader, u64), BackupError> {
     let mut source = io::BufReader::with_capacity(BUFFER_BYTES, source);
-    let mut seen = Checked::new(io::sink());
-    let head = read_head(&mut source, &mut seen)?;
-    // The last bytes are the trailer, and only the end of the file shows which ones these are.
-    let mut held: Vec<u8> = Vec::new();
+    let mut checksum = ChecksumWriter::new(io::sink());
+    let header = read_header(&mut source, &mut checksum)?;
+    // The trailer can only be identified at the end of the file, so always hold back the last
+    // bytes.
+    let mut tail: Vec<u8> = Vec::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let got = source.read(&mut buffer)?;
-        if got == 0 {
+        let count = source.read(&mut buffer)?;
+        if count == 0 {
             break;
         }
-        held.extend_from_slice(&buffer[..got]);
-        let settled = held.len().saturating_sub(TRAILER_BYTES);
-        seen.note(&held[..settled]);
-        held.drain(..settled);
+        tail.extend_from_slice(&buffer[..count]);
+        let hashed_len = tail.len().saturating_sub(TRAILER_BYTES);
+        checksum.record(&tail[..hashed_len]);
+        tail.drain(..hashed_len);
     }
-    if held.len() < TRAILER_BYTES || held[..8] != seen.length.to_le_bytes() {
-        return Err(BackupError::Damaged("it ends early"));
+    if tail.len() < TRAILER_BYTES || tail[..8] != checksum.length.to_le_bytes() {
+        return Err(BackupError::Corrupt("it is truncated"));
     }
-    if held != seen.trailer() {
-        return Err(BackupError::Damaged("its checksum does not match"));
+    if tail != checksum.trailer() {
+        return Err(BackupError::Corrupt("its checksum does not match"));
     }
-    Ok((head, seen.length + TRAILER_BYTES as u64))
+    Ok((header, checksum.length + TRAILER_BYTES as u64))
 }
 
-/// Reads the head, and leaves `source` at the start of the state. Nothing is checked: call [`verify`] first.
+/// Reads the header and leaves `source` at the start of the state. Does not verify the checksum:
+/// call [`verify`] first.
 ///
 /// # Errors
-/// It is no backup.
-pub fn skip_head(source: &mut impl Read) -> Result<Head, BackupError> {
-    read_head(source, &mut Checked::new(io::sink()))
+/// Fails if `source` is not a backup.
+pub fn skip_header(source: &mut impl Read) -> Result<BackupHeader, BackupError> {
+    read_header(source, &mut ChecksumWriter::new(io::sink()))
 }
 
-fn read_head(source: &mut impl Read, seen: &mut Checked<io::Sink>) -> Result<Head, BackupError> {
-    let early = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Foreign,
+fn read_header(source: &mut impl Read, checksum: &mut ChecksumWriter<io::Sink>) -> Result<BackupHeader, BackupError> {
+    let map_eof = |error: io::Error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => BackupError::NotABackup,
         _ => error.into(),
     };
     let mut magic = [0; 8];
-    source.read_exact(&mut magic).map_err(early)?;
+    source.read_exact(&mut magic).map_err(map_eof)?;
     if &magic != MAGIC {
-        return Err(BackupError::Foreign);
+        return Err(BackupError::NotABackup);
     }
     let mut length = [0; 4];
-    source.read_exact(&mut length).map_err(early)?;
-    if u32::from_le_bytes(length) > HEAD_BYTES_MAX {
-        return Err(BackupError::Damaged("its head is too long"));
+    source.read_exact(&mut length).map_err(map_eof)?;
+    if u32::from_le_bytes(length) > HEADER_BYTES_MAX {
+        return Err(BackupError::Corrupt("its header is too long"));
     }
     let mut text = vec![0; u32::from_le_bytes(length) as usize];
-    source.read_exact(&mut text).map_err(early)?;
+    source.read_exact(&mut text).map_err(map_eof)?;
     [&magic[..], &length, &text]
         .into_iter()
-        .for_each(|bytes| seen.note(bytes));
-    let text = String::from_utf8(text).map_err(|e| BackupError::Head(e.to_string()))?;
-    toml::from_str(&text).map_err(|e| BackupError::Head(e.message().to_owned()))
+        .for_each(|bytes| checksum.record(bytes));
+    let text = String::from_utf8(text).map_err(|e| BackupError::BackupHeader(e.to_string()))?;
+    toml::from_str(&text).map_err(|e| BackupError::BackupHeader(e.message().to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn head() -> Head {
-        Head {
+    fn header() -> BackupHeader {
+        BackupHeader {
             cluster_id: "00".repeat(16),
             epoch: 3,
             created_ns: 1_700_000_000_000_000_000,
-            made_by: "meta-1".into(),
+            created_by: "meta-1".into(),
             version: "0.1.0".into(),
             last_index: 77,
             last_term: 5,
@@ -233,36 +236,36 @@ mod tests {
         }
     }
 
-    fn made(state: &[u8]) -> Vec<u8> {
+    fn encode(state: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        write(&mut bytes, &head(), |out| out.write_all(state)).expect("memory");
+        write(&mut bytes, &header(), |out| out.write_all(state)).expect("memory");
         bytes
     }
 
     #[test]
-    fn a_backup_comes_back_and_its_state_is_found() {
+    fn backup_round_trips() {
         for state in [&b""[..], b"x", &vec![7; (1 << 20) + 5]] {
-            let bytes = made(state);
+            let bytes = encode(state);
             let (found, length) = verify(&bytes[..]).expect("whole");
-            assert_eq!((found, length), (head(), bytes.len() as u64));
+            assert_eq!((found, length), (header(), bytes.len() as u64));
             let mut rest = &bytes[..];
-            skip_head(&mut rest).expect("a head");
+            skip_header(&mut rest).expect("a header");
             assert_eq!(&rest[..state.len()], state);
         }
     }
 
     #[test]
-    fn every_changed_byte_and_every_cut_is_found() {
-        let bytes = made(b"the state");
+    fn corruption_and_truncation_are_detected() {
+        let bytes = encode(b"the state");
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[at] ^= 0x20;
             assert!(verify(&bad[..]).is_err(), "byte {at}");
-            assert!(verify(&bytes[..at]).is_err(), "cut at {at}");
+            assert!(verify(&bytes[..at]).is_err(), "truncated at {at}");
         }
         assert!(matches!(
             verify(&b"something else"[..]),
-            Err(BackupError::Foreign)
+            Err(BackupError::NotABackup)
         ));
         let longer: Vec<u8> = bytes.iter().copied().chain([0]).collect();
         assert!(verify(&longer[..]).is_err());

@@ -1,14 +1,15 @@
-//! The two checksums of dfs, and the purpose of each.
+//! Chunk and block checksums.
 //!
-//! The SHA-256 of a whole chunk is computed once, where the bytes enter, and committed in the metadata. It is checked
-//! when a whole chunk is verified, and by readers whose processor has instructions for it. The CRC32C of each 64 KiB
-//! block is checked at every hop and on every disk, because it costs only about a tenth.
+//! The writer computes the SHA-256 of each chunk once, and it is committed to the metadata. It is
+//! checked when a whole chunk is verified, and by readers whose processor has SHA instructions. The
+//! CRC32C of each 64 KiB block is much cheaper, so it is checked at every network hop and on every
+//! disk read.
 
 use crc_fast::{CrcAlgorithm, Digest as CrcDigest};
 use ring::digest;
 
-/// Bytes covered by one CRC32C: few enough that a random 4 KiB read costs little, and enough that the table of a 4 MiB
-/// chunk has only 256 bytes.
+/// Bytes covered by one CRC32C: small enough that a random 4 KiB read is cheap, and large enough
+/// that the table of a 4 MiB chunk takes only 256 bytes.
 pub const BLOCK_BYTES: usize = 64 << 10;
 
 /// SHA-256 (FIPS 180-4) of `bytes`.
@@ -21,8 +22,8 @@ fn sha256_bytes(digest: &digest::Digest) -> [u8; 32] {
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Whether this processor has instructions for SHA-256. Without them, a GB takes about 4 s, a hundred times as long as
-/// with CRC32C.
+/// Whether this processor has SHA-256 instructions. Without them, hashing 1 GB takes about 4 s, a
+/// hundred times as long as CRC32C.
 #[must_use]
 pub fn sha256_is_fast() -> bool {
     #[cfg(target_arch = "x86_64")]
@@ -33,7 +34,7 @@ pub fn sha256_is_fast() -> bool {
     return false;
 }
 
-/// SHA-256 of bytes that arrive in parts.
+/// Incremental SHA-256 hasher.
 #[derive(Clone)]
 pub struct Sha256(digest::Context);
 
@@ -44,12 +45,12 @@ impl Default for Sha256 {
 }
 
 impl Sha256 {
-    /// Adds `bytes` after those that were added before.
+    /// Appends `bytes` to the input.
     pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.update(bytes.as_ref());
     }
 
-    /// The checksum of all bytes.
+    /// Returns the digest.
     #[must_use]
     pub fn finish(self) -> [u8; 32] {
         sha256_bytes(&self.0.finish())
@@ -82,19 +83,19 @@ pub fn block_count(length: u64) -> usize {
     usize::try_from(length.div_ceil(BLOCK_BYTES as u64)).expect("chunks are small")
 }
 
-/// A block did not match.
+/// A block does not match its CRC32C.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("block {block} has CRC32C {found:08x}, expected {expected:08x}")]
 pub struct BlockMismatch {
     /// Index of the block, counted from where the verifier started.
     pub block: usize,
-    /// The checksum that came with the bytes.
+    /// The checksum from the table.
     pub expected: u32,
-    /// The checksum of the bytes.
+    /// The checksum computed from the bytes.
     pub found: u32,
 }
 
-/// Checks bytes against a table of block CRCs while they arrive in pieces of any size.
+/// Verifies a byte stream, received in pieces of any size, against a table of block CRCs.
 #[derive(Debug)]
 pub struct BlockVerifier {
     expected: Vec<u32>,
@@ -115,10 +116,11 @@ impl BlockVerifier {
         }
     }
 
-    /// Checks the next piece.
+    /// Verifies the next piece.
     ///
     /// # Errors
-    /// The first block that ended in this piece and did not match, or bytes beyond the end of the table (expected 0).
+    /// Returns the first mismatching block that ends in this piece. Bytes beyond the end of the
+    /// table are reported with `expected` 0.
     pub fn update(&mut self, mut bytes: &[u8]) -> Result<(), BlockMismatch> {
         while !bytes.is_empty() {
             let take = bytes.len().min(BLOCK_BYTES - self.filled);
@@ -136,10 +138,10 @@ impl BlockVerifier {
         Ok(())
     }
 
-    /// Checks the last block, which may be shorter.
+    /// Verifies the last block, which may be partial.
     ///
     /// # Errors
-    /// A mismatch, or blocks of the table whose bytes are missing (found 0).
+    /// Returns a mismatch in the last block. Missing blocks are reported with `found` 0.
     pub fn finish(mut self) -> Result<(), BlockMismatch> {
         if self.filled > 0 {
             self.close_block()?;
@@ -212,7 +214,7 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_is_found(len in 1usize..200_000, at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn flipped_bit_is_detected(len in 1usize..200_000, at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let mut bytes = vec![5u8; len];
             let crcs = block_crcs(&bytes);
             bytes[at.index(len)] ^= 1 << bit;
@@ -222,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn too_few_and_too_many_bytes_are_found() {
+    fn wrong_length_is_detected() {
         let bytes = vec![1u8; BLOCK_BYTES + 10];
         let mut short = BlockVerifier::new(block_crcs(&bytes));
         short
             .update(&bytes[..BLOCK_BYTES])
-            .expect("the first block is whole");
+            .expect("the first block is intact");
         assert!(short.finish().is_err());
         let mut long = BlockVerifier::new(block_crcs(&bytes[..BLOCK_BYTES]));
         assert!(long.update(&bytes).and_then(|()| long.finish()).is_err());

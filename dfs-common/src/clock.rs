@@ -1,11 +1,11 @@
-//! The clocks of this machine.
+//! System clocks.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Nanoseconds on a clock that never jumps and does not stop while the machine is suspended.
+/// Reads `CLOCK_BOOTTIME` in nanoseconds. The clock is monotonic and keeps running during suspend.
 ///
 /// # Panics
-/// On a Linux older than 2.6.39, which does not have this clock.
+/// Panics on Linux before 2.6.39, which lacks this clock.
 #[must_use]
 pub fn boot_now_ns() -> u64 {
     let mut time = libc::timespec {
@@ -20,7 +20,7 @@ pub fn boot_now_ns() -> u64 {
     seconds * 1_000_000_000 + nanos
 }
 
-/// The wall clock, nanoseconds since the Unix epoch; 0 before it.
+/// Reads the wall clock in nanoseconds since the Unix epoch. Returns 0 for earlier times.
 #[must_use]
 pub fn unix_now_ns() -> i64 {
     let elapsed = SystemTime::now()

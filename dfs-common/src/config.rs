@@ -1,10 +1,10 @@
-//! A common configuration of all processes: flags take precedence over the environment, then the TOML file, then
+//! Configuration loading. The order of precedence is flags, environment variables, the TOML file,
 //! defaults.
 //!
-//! A program describes its options once, as a clap command with `env` set on each option. The file named by `--config`
-//! (or by the environment variable of that option) is read first, and its values become the defaults of the command.
-//! Everything else is done by clap: the order of precedence, and the parsers of values, whose errors name the bad
-//! option.
+//! A program declares its options once, as a clap command with `env` set on each option. The file
+//! named by `--config` (or by that option's environment variable) is read first, and its values
+//! become the command's defaults. Clap then applies the precedence and parses the values, so errors
+//! name the offending option.
 
 use std::{
     ffi::OsString,
@@ -14,42 +14,42 @@ use std::{
 
 use clap::{ArgMatches, Command, ValueEnum};
 
-/// Form of the log that a program writes: the value of `--log-format`.
+/// The value of `--log-format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why a configuration file cannot be used.
+/// An error in a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read configuration file {path}: {source}")]
     Read {
         /// The configuration file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is not TOML.
+    /// The file is not valid TOML.
     #[error("configuration file {path} is not valid TOML: {source}")]
     Parse {
         /// The configuration file.
         path: PathBuf,
-        /// Where and why.
+        /// The syntax error and its position.
         source: Box<toml::de::Error>,
     },
-    /// It names an option that does not exist.
-    #[error("configuration file {path}: unknown option {key:?}; known ones are {known}")]
+    /// The file names an unknown option.
+    #[error("configuration file {path}: unknown option {key:?}; valid options are {known}")]
     UnknownKey {
         /// The configuration file.
         path: PathBuf,
         /// Name of the option, as written in the file.
         key: String,
-        /// The options that exist, separated by commas.
+        /// The valid options, separated by commas.
         known: String,
     },
     /// A value has a type that no option accepts.
@@ -64,11 +64,11 @@ pub enum ConfigFileError {
     },
 }
 
-/// Parses the arguments of `command`, which must have an option `config`.
+/// Parses `args` for `command`, which must have a `config` option.
 ///
 /// # Errors
-/// The configuration file cannot be used. Errors in flags, environment values and file values have the usual message of
-/// clap, which names the option.
+/// Fails if the configuration file is unusable, or with a clap error if a flag, environment
+/// variable or file value is invalid.
 pub fn parse(
     command: Command,
     args: impl IntoIterator<Item = OsString>,
@@ -81,7 +81,7 @@ pub fn parse(
     Ok(command.try_get_matches_from(args)?)
 }
 
-/// Why [`parse`] failed.
+/// The error of [`parse`].
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     /// The configuration file cannot be used.
@@ -93,7 +93,7 @@ pub enum ParseError {
 }
 
 impl ParseError {
-    /// Prints the message and ends the process, with status 0 for help and version, and 2 for an error.
+    /// Prints the message and exits, with status 0 for help and version and 2 for an error.
     pub fn exit(self) -> ! {
         match self {
             Self::Clap(error) => error.exit(),
@@ -196,7 +196,7 @@ mod tests {
     use clap::{Arg, value_parser};
 
     use super::*;
-    use crate::units::Span;
+    use crate::units::HumanDuration;
 
     fn command() -> Command {
         Command::new("x")
@@ -206,7 +206,7 @@ mod tests {
                 Arg::new("heartbeat")
                     .long("heartbeat")
                     .default_value("3s")
-                    .value_parser(value_parser!(Span)),
+                    .value_parser(value_parser!(HumanDuration)),
             )
             .arg(Arg::new("peers").long("peers").value_delimiter(','))
     }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn file_beats_default_and_flag_beats_file() {
+    fn flag_overrides_file_and_file_overrides_default() {
         let m = run(
             "node_name = \"a\"\nheartbeat = \"5s\"\npeers = [\"p\", \"q\"]",
             &[],
@@ -232,7 +232,7 @@ mod tests {
             Some("a")
         );
         assert_eq!(
-            m.get_one::<Span>("heartbeat").map(ToString::to_string),
+            m.get_one::<HumanDuration>("heartbeat").map(ToString::to_string),
             Some("5s".into())
         );
         assert_eq!(m.get_many::<String>("peers").map(|p| p.count()), Some(2));
@@ -242,13 +242,13 @@ mod tests {
         )
         .expect("good");
         assert_eq!(
-            m.get_one::<Span>("heartbeat").map(ToString::to_string),
+            m.get_one::<HumanDuration>("heartbeat").map(ToString::to_string),
             Some("7s".into())
         );
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_option() {
         let unknown = run("node_nam = \"a\"", &[]).expect_err("unknown key");
         assert!(unknown.to_string().contains("node_nam"), "{unknown}");
         let bad = run("node_name = \"a\"\nheartbeat = \"soon\"", &[]).expect_err("bad value");

@@ -1,20 +1,20 @@
-//! The closed set of error codes that are exchanged between processes.
+//! The error codes that are exchanged between processes.
 //!
-//! Inside a crate, every operation has an error enum of its own, which is converted to one of these codes at the
-//! boundary. There are three exhaustive tables: to and from the wire (dfs-proto), to errno (below), and to an exit code
-//! (dfsctl).
+//! Libraries have their own error enums, which are mapped to these codes at the RPC boundary. Three
+//! exhaustive tables map the codes further: to gRPC statuses (dfs-proto), to errno values (below),
+//! and to exit codes (dfsctl).
 
-/// Why a call failed. The number is sent on the wire and never changes its meaning.
+/// Why a request failed. The discriminant is sent on the wire, so its meaning must never change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[repr(u32)]
 pub enum ErrorCode {
     /// No such file, directory, version or chunk.
     #[error("not found")]
     NotFound = 1,
-    /// The name is taken.
+    /// The name already exists.
     #[error("already exists")]
     AlreadyExists = 2,
-    /// A component that must be a directory is not.
+    /// A path component is not a directory.
     #[error("not a directory")]
     NotDirectory = 3,
     /// The operation does not work on directories.
@@ -54,19 +54,20 @@ pub enum ErrorCode {
     #[error("not supported")]
     NotSupported = 15,
 
-    /// The answering metadata node is not the leader; nothing happened.
+    /// The metadata node is not the leader. The request had no effect.
     #[error("not the leader")]
     NotLeader = 32,
-    /// The server cannot serve now; nothing happened.
+    /// The server is temporarily unavailable. The request had no effect.
     #[error("unavailable")]
     Unavailable = 33,
-    /// The change may or may not have happened. Repeating it with the same sequence number is safe.
+    /// The mutation may or may not have been applied. Retrying with the same sequence number is
+    /// safe.
     #[error("outcome unknown")]
     Indeterminate = 34,
     /// The deadline passed.
     #[error("timed out")]
     TimedOut = 35,
-    /// Too much work is queued; nothing happened.
+    /// The server's queues are full. The request had no effect.
     #[error("overloaded")]
     Overloaded = 36,
     /// Fewer live storage nodes than the write quorum.
@@ -76,25 +77,25 @@ pub enum ErrorCode {
     #[error("no space left yet")]
     NoSpaceYet = 38,
 
-    /// The session has ended, and its pending files are gone.
+    /// The session has expired, and its write leases are released.
     #[error("session expired")]
     SessionExpired = 48,
-    /// The version or handle no longer exists.
-    #[error("stale")]
-    Stale = 49,
-    /// Bytes do not match their checksum.
+    /// The requested file version has been deleted.
+    #[error("version deleted")]
+    VersionDeleted = 49,
+    /// Data does not match its checksum.
     #[error("corrupt")]
     Corrupt = 50,
-    /// The node does not hold the chunk.
+    /// The node has no replica of the chunk.
     #[error("chunk missing")]
     ChunkMissing = 51,
-    /// The request was meant for another node: its address was reused.
+    /// The request was meant for another node that used to have this address.
     #[error("wrong node")]
     WrongNode = 52,
     /// The request or data directory belongs to another cluster.
     #[error("wrong cluster")]
     WrongCluster = 53,
-    /// The two processes speak incompatible versions.
+    /// The two processes use incompatible protocol versions.
     #[error("incompatible version")]
     Incompatible = 54,
     /// A disk or network error that has no more specific code.
@@ -103,11 +104,23 @@ pub enum ErrorCode {
     /// A bug in dfs.
     #[error("internal error")]
     Internal = 56,
+    /// An incremental commit is based on a version that is no longer the current one.
+    #[error("version conflict")]
+    VersionConflict = 57,
+    /// The write lease has been released or belongs to another session.
+    #[error("no write lease")]
+    NoWriteLease = 58,
+    /// A delayed duplicate of a mutation whose response the client has already acknowledged.
+    #[error("request already acknowledged")]
+    AlreadyAcknowledged = 59,
+    /// The storage node is not in the state that the command requires.
+    #[error("node state conflict")]
+    NodeStateConflict = 60,
 }
 
 impl ErrorCode {
     /// Every code, for tests of the tables.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 35] = [
         Self::NotFound,
         Self::AlreadyExists,
         Self::NotDirectory,
@@ -131,7 +144,7 @@ impl ErrorCode {
         Self::NotEnoughNodes,
         Self::NoSpaceYet,
         Self::SessionExpired,
-        Self::Stale,
+        Self::VersionDeleted,
         Self::Corrupt,
         Self::ChunkMissing,
         Self::WrongNode,
@@ -139,6 +152,10 @@ impl ErrorCode {
         Self::Incompatible,
         Self::Io,
         Self::Internal,
+        Self::VersionConflict,
+        Self::NoWriteLease,
+        Self::AlreadyAcknowledged,
+        Self::NodeStateConflict,
     ];
 
     /// The code with this wire number.
@@ -147,8 +164,9 @@ impl ErrorCode {
         Self::ALL.into_iter().find(|code| *code as u32 == number)
     }
 
-    /// Whether the same request may succeed later, perhaps at another node. A mutation is repeated with its old
-    /// sequence number, so this includes [`ErrorCode::Indeterminate`].
+    /// Whether the same request may succeed later, perhaps on another node. This includes
+    /// [`ErrorCode::Indeterminate`], because a mutation that is retried with its original sequence
+    /// number is idempotent.
     #[must_use]
     pub fn is_retryable(self) -> bool {
         match self {
@@ -175,7 +193,11 @@ impl ErrorCode {
             | Self::ReadOnly
             | Self::NotSupported
             | Self::SessionExpired
-            | Self::Stale
+            | Self::VersionDeleted
+            | Self::VersionConflict
+            | Self::NoWriteLease
+            | Self::AlreadyAcknowledged
+            | Self::NodeStateConflict
             | Self::Corrupt
             | Self::ChunkMissing
             | Self::WrongNode
@@ -186,7 +208,7 @@ impl ErrorCode {
         }
     }
 
-    /// The errno that a program on the mount sees.
+    /// The errno that an application on the mount sees.
     #[must_use]
     pub fn errno(self) -> i32 {
         match self {
@@ -205,7 +227,11 @@ impl ErrorCode {
             Self::NoSpace | Self::NoSpaceYet => libc::ENOSPC,
             Self::ReadOnly => libc::EROFS,
             Self::NotSupported => libc::EOPNOTSUPP,
-            Self::Stale => libc::ESTALE,
+            Self::VersionDeleted
+            | Self::VersionConflict
+            | Self::NoWriteLease
+            | Self::AlreadyAcknowledged
+            | Self::NodeStateConflict => libc::ESTALE,
             Self::NotLeader
             | Self::Unavailable
             | Self::Indeterminate

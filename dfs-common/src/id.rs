@@ -1,6 +1,7 @@
-//! Identifiers. Each kind has a type of its own, so that a chunk id can never be passed where a file id is expected.
+//! Identifiers. Each kind has its own type, so that a chunk id cannot be passed as a file id.
 //!
-//! Identifiers are never reused: numbers only grow, and all others are 128 random bits or a hash of such bits.
+//! Identifiers are never reused: numeric ids only increase, and the others are 128 random bits or a
+//! hash of such bits.
 
 use std::{fmt, str::FromStr};
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checksum::{Sha256, sha256};
 
-/// The text is not the hexadecimal form of this identifier.
+/// The text is not a hexadecimal identifier of the expected length.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{text:?} is not an identifier of {expected_bytes} bytes in hexadecimal")]
 pub struct ParseIdError {
@@ -102,7 +103,7 @@ bytes_id!(
     Uuid, 16
 );
 bytes_id!(
-    /// Permanent identifier of a cluster, stamped on every data directory.
+    /// Permanent identifier of a cluster, stored in the identity file of every data directory.
     ClusterId, 16
 );
 bytes_id!(
@@ -119,7 +120,8 @@ number_id!(
     InodeId, u64
 );
 number_id!(
-    /// Number of a storage node, assigned by metadata at its first registration and never reused.
+    /// Id of a storage node, assigned by the metadata leader at its first registration and never
+    /// reused.
     NodeId, u32
 );
 number_id!(
@@ -155,20 +157,21 @@ impl FileId {
         Self(rand::random())
     }
 
-    /// The id of the pending version for which a client has drawn `draw`. It is a hash, so that no client can choose
-    /// the id of another version, existing or future.
+    /// Derives the id of a write lease from a client's `nonce`. Hashing prevents a client from
+    /// choosing the id of another version, existing or future.
     #[must_use]
-    pub fn drawn(draw: [u8; Self::LEN]) -> Self {
+    pub fn from_nonce(nonce: [u8; Self::LEN]) -> Self {
         let mut hash = Sha256::default();
         hash.update(b"pending version");
-        hash.update(draw);
+        hash.update(nonce);
         let hash = hash.finish();
         Self(std::array::from_fn(|i| hash[i]))
     }
 
-    /// The id of the version that this pending version publishes after `predecessors` others.
+    /// Derives the id of the version that this write lease commits after `predecessors` earlier
+    /// commits.
     #[must_use]
-    pub fn publication(self, predecessors: u64) -> Self {
+    pub fn commit_id(self, predecessors: u64) -> Self {
         if predecessors == 0 {
             return self;
         }
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_text_is_refused() {
+    fn malformed_text_is_rejected() {
         for text in ["", "00", "zz", &"+f".repeat(16), &"é".repeat(16)] {
             assert!(text.parse::<FileId>().is_err(), "{text:?}");
         }

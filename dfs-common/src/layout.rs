@@ -7,12 +7,12 @@ use crate::id::{ChunkId, FileId, NodeId};
 
 /// Default chunk size in bytes: 4 MiB amortizes one metadata entry and one RPC over about 2 ms of disk time.
 pub const CHUNK_SIZE_DEFAULT: u32 = 4 << 20;
-/// Smallest chunk size that can be configured, bytes.
+/// Smallest configurable chunk size in bytes.
 pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
-/// Largest chunk size that can be configured, bytes.
+/// Largest configurable chunk size in bytes.
 pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
 
-/// Node numbers of a chunk's replicas; up to three need no allocation.
+/// Node ids of a chunk's replicas; up to three are stored inline.
 pub type Replicas = SmallVec<[NodeId; 3]>;
 
 /// One chunk of a version.
@@ -24,7 +24,7 @@ pub struct ChunkRef {
     pub length: u32,
     /// SHA-256 of the chunk's bytes.
     pub sha256: [u8; 32],
-    /// Nodes that hold it.
+    /// Nodes that have a replica.
     pub replicas: Replicas,
 }
 
@@ -47,9 +47,9 @@ impl ChunkRef {
 /// Immutable layout of a version. There is one variant today; erasure-coded versions could be a second one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Layout {
-    /// Whole chunks on several nodes.
+    /// Whole chunks, replicated on several nodes.
     Replicated {
-        /// The version.
+        /// The id of the file version.
         file_id: FileId,
         /// Size of the file in bytes.
         size: u64,
@@ -70,7 +70,7 @@ impl Layout {
         }
     }
 
-    /// The version.
+    /// The id of the file version.
     #[must_use]
     pub fn file_id(&self) -> FileId {
         match self {
@@ -79,8 +79,8 @@ impl Layout {
     }
 }
 
-/// Most chunks of a file: 1 TiB with chunks of 4 MiB. A publication names every chunk, so this limits the size of that
-/// message (about 20 MB).
+/// Maximum number of chunks per file: 1 TiB with 4 MiB chunks. A commit lists every chunk, so this
+/// bounds the size of that message (about 20 MB).
 pub const CHUNKS_MAX: u64 = 1 << 18;
 
 /// Number of chunks of a file of `size` bytes.

@@ -1,8 +1,8 @@
-//! File locks: flock(2) and the record locks of fcntl(2), as a table that does not depend on the network.
+//! A table of advisory file locks: flock(2) locks and fcntl(2) record locks.
 //!
-//! The metadata leader keeps one table for all sessions, and each client keeps one of its own locks. The two classes of
-//! locks ignore each other, as on a local disk. A record lock replaces what its owner had in its range, and is split
-//! when a part of it is given up.
+//! The metadata leader has one table for all sessions, and each client has one for its own locks.
+//! The two classes are independent, as on a local file system. A record lock replaces its owner's
+//! existing locks in the range, and is split when part of it is unlocked.
 
 use std::collections::BTreeMap;
 
@@ -10,50 +10,50 @@ use crate::{InodeId, SessionId};
 
 /// The system call that creates the lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Class {
-    /// flock(2): belongs to an open file.
-    Whole,
-    /// fcntl(2): belongs to a process.
+pub enum LockClass {
+    /// flock(2): owned by an open file description.
+    Flock,
+    /// fcntl(2): owned by a process.
     Record,
 }
 
-/// Which locks others may hold at the same time.
+/// Whether a lock is shared or exclusive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
-    /// Other shared locks.
+pub enum LockMode {
+    /// Compatible with other shared locks.
     Shared,
-    /// None.
+    /// Conflicts with every other lock.
     Exclusive,
 }
 
-/// Owner of a lock: a number that the client's kernel has assigned, unique in its session.
+/// The owner of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Owner {
+pub struct LockOwner {
     /// Session of the client.
     pub session: SessionId,
-    /// The open file or process there.
+    /// The kernel's lock owner id for the open file or process, unique within the session.
     pub number: u64,
 }
 
 /// A lock that is held or requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lock {
-    /// The system call that makes it.
-    pub class: Class,
+    /// The system call that created the lock.
+    pub class: LockClass,
     /// The open file or process that owns it.
-    pub owner: Owner,
-    /// Whether others may hold a shared lock at the same time.
-    pub kind: Kind,
+    pub owner: LockOwner,
+    /// Shared or exclusive.
+    pub kind: LockMode,
     /// First byte of its range.
     pub start: u64,
     /// Last byte of its range (inclusive).
     pub end: u64,
-    /// Process that created it, only for people.
+    /// The process that created the lock, for display only.
     pub pid: u32,
 }
 
 impl Lock {
-    fn is_of(&self, class: Class, owner: Owner) -> bool {
+    fn is_owned_by(&self, class: LockClass, owner: LockOwner) -> bool {
         (self.class, self.owner) == (class, owner)
     }
 
@@ -61,57 +61,59 @@ impl Lock {
         self.start <= end && start <= self.end
     }
 
-    fn forbids(&self, wish: &Self) -> bool {
-        self.class == wish.class
-            && self.owner != wish.owner
-            && self.overlaps(wish.start, wish.end)
-            && (self.kind == Kind::Exclusive || wish.kind == Kind::Exclusive)
+    fn conflicts_with(&self, request: &Self) -> bool {
+        self.class == request.class
+            && self.owner != request.owner
+            && self.overlaps(request.start, request.end)
+            && (self.kind == LockMode::Exclusive || request.kind == LockMode::Exclusive)
     }
 }
 
-/// All locks that are held. Invariant: no two of them conflict, and those of one owner and class do not overlap.
+/// All held locks. Invariant: no two locks conflict, and locks of the same owner and class do not
+/// overlap.
 #[derive(Clone, Debug, Default)]
-pub struct Locks {
+pub struct LockTable {
     files: BTreeMap<InodeId, Vec<Lock>>,
-    /// Number of all locks.
+    /// Total number of locks.
     count: usize,
 }
 
-impl Locks {
-    /// A held lock that conflicts with `wish`.
+impl LockTable {
+    /// Returns a held lock that conflicts with `request`.
     #[must_use]
-    pub fn conflict(&self, ino: InodeId, wish: &Lock) -> Option<Lock> {
+    pub fn conflict(&self, ino: InodeId, request: &Lock) -> Option<Lock> {
         self.files
             .get(&ino)?
             .iter()
-            .find(|held| held.forbids(wish))
+            .find(|held| held.conflicts_with(request))
             .copied()
     }
 
-    /// Takes a lock. A whole-file lock that the owner already holds is given up first, as specified by flock(2).
-    /// Otherwise two owners that both want to change from shared to exclusive would wait for each other.
+    /// Acquires a lock. As specified by flock(2), the owner's existing whole-file lock is released
+    /// first; otherwise two owners upgrading from shared to exclusive would deadlock.
     ///
     /// # Errors
-    /// A lock that conflicts. A record lock that the owner already has stays unchanged.
-    pub fn take(&mut self, ino: InodeId, wish: Lock) -> Result<(), Lock> {
-        if wish.class == Class::Whole {
-            self.give_up(ino, wish.class, wish.owner, 0, u64::MAX);
+    /// Returns a conflicting lock. The owner's existing record locks are unchanged.
+    pub fn try_lock(&mut self, ino: InodeId, request: Lock) -> Result<(), Lock> {
+        if request.class == LockClass::Flock {
+            self.unlock(ino, request.class, request.owner, 0, u64::MAX);
         }
-        if let Some(conflict) = self.conflict(ino, &wish) {
+        if let Some(conflict) = self.conflict(ino, &request) {
             return Err(conflict);
         }
-        self.give_up(ino, wish.class, wish.owner, wish.start, wish.end);
-        self.files.entry(ino).or_default().push(wish);
+        self.unlock(ino, request.class, request.owner, request.start, request.end);
+        self.files.entry(ino).or_default().push(request);
         self.count += 1;
         Ok(())
     }
 
-    /// Gives up what `owner` holds between two bytes (inclusive). Returns whether that was anything.
-    pub fn give_up(
+    /// Releases the locks of `owner` in the inclusive byte range. Returns whether any lock was
+    /// affected.
+    pub fn unlock(
         &mut self,
         ino: InodeId,
-        class: Class,
-        owner: Owner,
+        class: LockClass,
+        owner: LockOwner,
         start: u64,
         end: u64,
     ) -> bool {
@@ -120,7 +122,7 @@ impl Locks {
         };
         let (touched, mut rest): (Vec<Lock>, Vec<Lock>) = held
             .iter()
-            .partition(|lock| lock.is_of(class, owner) && lock.overlaps(start, end));
+            .partition(|lock| lock.is_owned_by(class, owner) && lock.overlaps(start, end));
         for lock in &touched {
             if let Some(before) = start.checked_sub(1).filter(|before| lock.start <= *before) {
                 rest.push(Lock {
@@ -128,9 +130,9 @@ impl Locks {
                     ..*lock
                 });
             }
-            if let Some(behind) = end.checked_add(1).filter(|behind| *behind <= lock.end) {
+            if let Some(after) = end.checked_add(1).filter(|after| *after <= lock.end) {
                 rest.push(Lock {
-                    start: behind,
+                    start: after,
                     ..*lock
                 });
             }
@@ -143,7 +145,8 @@ impl Locks {
         !touched.is_empty()
     }
 
-    /// Keeps only the locks of some sessions. Returns whether any lock was removed.
+    /// Keeps only the locks of sessions for which `keep` returns true. Returns whether any lock was
+    /// removed.
     pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
         let before = self.count;
         self.files
@@ -182,13 +185,13 @@ mod tests {
 
     const FILE: InodeId = InodeId(7);
 
-    fn lock(owner: u64, kind: Kind, start: u64, end: u64) -> Lock {
-        let owner = Owner {
+    fn lock(owner: u64, kind: LockMode, start: u64, end: u64) -> Lock {
+        let owner = LockOwner {
             session: SessionId(owner % 2),
             number: owner,
         };
         Lock {
-            class: Class::Record,
+            class: LockClass::Record,
             owner,
             kind,
             start,
@@ -197,104 +200,104 @@ mod tests {
         }
     }
 
-    fn whole(owner: u64, kind: Kind) -> Lock {
+    fn flock(owner: u64, kind: LockMode) -> Lock {
         Lock {
-            class: Class::Whole,
+            class: LockClass::Flock,
             ..lock(owner, kind, 0, u64::MAX)
         }
     }
 
     #[test]
-    fn shared_locks_go_together_and_exclusive_ones_do_not() {
-        let mut locks = Locks::default();
-        locks.take(FILE, whole(1, Kind::Shared)).expect("free");
-        locks.take(FILE, whole(2, Kind::Shared)).expect("shared");
+    fn shared_locks_coexist_and_exclusive_locks_conflict() {
+        let mut locks = LockTable::default();
+        locks.try_lock(FILE, flock(1, LockMode::Shared)).expect("free");
+        locks.try_lock(FILE, flock(2, LockMode::Shared)).expect("shared");
         assert_eq!(
             locks
-                .take(FILE, whole(3, Kind::Exclusive))
+                .try_lock(FILE, flock(3, LockMode::Exclusive))
                 .expect_err("held")
                 .owner
                 .number,
             1
         );
         locks
-            .take(FILE, lock(3, Kind::Exclusive, 0, 9))
-            .expect("the classes do not see each other");
+            .try_lock(FILE, lock(3, LockMode::Exclusive, 0, 9))
+            .expect("the classes are independent");
         locks
-            .take(InodeId(8), whole(3, Kind::Exclusive))
+            .try_lock(InodeId(8), flock(3, LockMode::Exclusive))
             .expect("another file");
     }
 
     #[test]
-    fn two_that_want_more_do_not_wait_for_each_other() {
-        let mut locks = Locks::default();
-        locks.take(FILE, whole(1, Kind::Shared)).expect("free");
-        locks.take(FILE, whole(2, Kind::Shared)).expect("shared");
+    fn concurrent_upgrades_do_not_deadlock() {
+        let mut locks = LockTable::default();
+        locks.try_lock(FILE, flock(1, LockMode::Shared)).expect("free");
+        locks.try_lock(FILE, flock(2, LockMode::Shared)).expect("shared");
         locks
-            .take(FILE, whole(1, Kind::Exclusive))
-            .expect_err("2 has it");
+            .try_lock(FILE, flock(1, LockMode::Exclusive))
+            .expect_err("owner 2 holds it");
         locks
-            .take(FILE, whole(2, Kind::Exclusive))
-            .expect("1 gave its own up when it asked for more");
+            .try_lock(FILE, flock(2, LockMode::Exclusive))
+            .expect("the failed upgrade released the lock of owner 1");
     }
 
     #[test]
-    fn a_record_lock_is_split_and_replaced() {
-        let mut locks = Locks::default();
+    fn record_lock_is_split_and_replaced() {
+        let mut locks = LockTable::default();
         locks
-            .take(FILE, lock(1, Kind::Exclusive, 0, 99))
+            .try_lock(FILE, lock(1, LockMode::Exclusive, 0, 99))
             .expect("free");
         locks
-            .take(FILE, lock(1, Kind::Shared, 40, 59))
-            .expect("its own");
+            .try_lock(FILE, lock(1, LockMode::Shared, 40, 59))
+            .expect("same owner");
         locks
-            .take(FILE, lock(2, Kind::Shared, 40, 59))
+            .try_lock(FILE, lock(2, LockMode::Shared, 40, 59))
             .expect("shared now");
         locks
-            .take(FILE, lock(2, Kind::Shared, 39, 40))
+            .try_lock(FILE, lock(2, LockMode::Shared, 39, 40))
             .expect_err("39 is exclusive");
-        assert!(locks.give_up(FILE, Class::Record, lock(1, Kind::Shared, 0, 0).owner, 0, 9));
+        assert!(locks.unlock(FILE, LockClass::Record, lock(1, LockMode::Shared, 0, 0).owner, 0, 9));
         locks
-            .take(FILE, lock(3, Kind::Exclusive, 0, 9))
-            .expect("given up");
+            .try_lock(FILE, lock(3, LockMode::Exclusive, 0, 9))
+            .expect("unlocked");
         locks
-            .take(FILE, lock(1, Kind::Exclusive, 50, 60))
-            .expect_err("2 shares it");
+            .try_lock(FILE, lock(1, LockMode::Exclusive, 50, 60))
+            .expect_err("shared with owner 2");
         assert!(!locks.retain(|_| true));
         assert!(
             locks.retain(|session| session != SessionId(1)),
-            "that of owners 1 and 3 ends"
+            "the session of owners 1 and 3 ends"
         );
         assert_eq!(locks.len(), locks.iter().count());
         locks
-            .take(FILE, lock(1, Kind::Exclusive, 0, 39))
+            .try_lock(FILE, lock(1, LockMode::Exclusive, 0, 39))
             .expect("free again");
     }
 
     proptest! {
             #[test]
-            fn the_table_is_what_a_map_of_bytes_says(
+            fn table_matches_per_byte_model(
                 steps in proptest::collection::vec((0..4u64, 0..3u8, 0..12u64, 0..6u64), 1..80),
             ) {
-                let mut locks = Locks::default();
-                let mut model: BTreeMap<(u64, u64), Kind> = BTreeMap::new();
+                let mut locks = LockTable::default();
+                let mut model: BTreeMap<(u64, u64), LockMode> = BTreeMap::new();
                 for (owner, what, start, length) in steps {
                     let end = start + length;
-    let kind = if what == 1 { Kind::Shared } else { Kind::Exclusive };
-                    let wish = lock(owner, kind, start, end);
+    let kind = if what == 1 { LockMode::Shared } else { LockMode::Exclusive };
+                    let request = lock(owner, kind, start, end);
                     if what == 0 {
-                        locks.give_up(FILE, Class::Record, wish.owner, start, end);
-                        model.retain(|(byte, who), _| *who != owner || !(start..=end).contains(byte));
+                        locks.unlock(FILE, LockClass::Record, request.owner, start, end);
+                        model.retain(|(byte, holder), _| *holder != owner || !(start..=end).contains(byte));
                         continue;
                     }
-                    let is_free = model.iter().all(|((byte, who), held)| {
-                        *who == owner || !(start..=end).contains(byte) || (*held, kind) == (Kind::Shared, Kind::Shared)
+                    let is_free = model.iter().all(|((byte, holder), held)| {
+                        *holder == owner || !(start..=end).contains(byte) || (*held, kind) == (LockMode::Shared, LockMode::Shared)
                     });
-                    prop_assert_eq!(locks.take(FILE, wish).is_ok(), is_free);
+                    prop_assert_eq!(locks.try_lock(FILE, request).is_ok(), is_free);
                     if is_free {
                         model.extend((start..=end).map(|byte| ((byte, owner), kind)));
                     }
-                    let bytes: BTreeMap<(u64, u64), Kind> = locks
+                    let bytes: BTreeMap<(u64, u64), LockMode> = locks
                         .iter()
                         .flat_map(|(_, held)| (held.start..=held.end).map(|byte| ((byte, held.owner.number), held.kind)))
                         .collect();

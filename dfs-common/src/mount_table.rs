@@ -1,4 +1,5 @@
-//! The kernel's table of mounts. Reading it does not access any mount: a stat on one that hangs would hang too.
+//! The kernel's mount table. Reading it does not access any mount, whereas a stat on a hung mount
+//! would hang.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -8,31 +9,31 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where the kernel lists the mounts that this process sees.
+/// The mount table of this process's mount namespace.
 pub const TABLE: &str = "/proc/self/mountinfo";
-/// Where the administrator lists the file systems that belong to the machine.
+/// The static file system table.
 const FSTAB: &str = "/etc/fstab";
 /// File system type of dfs.
 pub const DFS: &str = "fuse.dfs";
 
-/// A line of the table, as described in proc_pid_mountinfo(5).
+/// An entry of the mount table: see proc_pid_mountinfo(5).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mount {
-    /// Number of the mount.
+    /// Mount id.
     pub id: u32,
-    /// Number of the mount that it lies on.
+    /// Id of the parent mount.
     pub parent: u32,
     /// Major and minor number of its device.
     pub device: (u32, u32),
     /// The directory of the file system that is mounted; `/` for all of it.
     pub root: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     pub path: PathBuf,
     /// File system type.
     pub kind: String,
-    /// What is mounted.
+    /// The mount source.
     pub source: String,
-    /// Options of the file system.
+    /// Superblock options.
     pub options: String,
 }
 
@@ -44,10 +45,10 @@ impl Mount {
     }
 }
 
-/// All mounts, in the order in which they were made. Mounts that are hidden by others are included.
+/// Returns all mounts in creation order, including those hidden by other mounts.
 ///
 /// # Errors
-/// The table cannot be read.
+/// Fails if the table cannot be read.
 pub fn read() -> io::Result<Vec<Mount>> {
     Ok(parse(&fs::read(TABLE)?))
 }
@@ -82,13 +83,14 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     })
 }
 
-/// Where the file systems in `/etc/fstab` belong, mounted or not. None if there is no such file.
+/// Returns the mount points listed in `/etc/fstab`, mounted or not. Empty if the file does not
+/// exist.
 #[must_use]
-pub fn planned() -> Vec<PathBuf> {
-    parse_plan(&fs::read(FSTAB).unwrap_or_default())
+pub fn fstab_mount_points() -> Vec<PathBuf> {
+    parse_fstab(&fs::read(FSTAB).unwrap_or_default())
 }
 
-fn parse_plan(fstab: &[u8]) -> Vec<PathBuf> {
+fn parse_fstab(fstab: &[u8]) -> Vec<PathBuf> {
     let place = |line: &[u8]| {
         let mut words = line
             .split(u8::is_ascii_whitespace)
@@ -96,7 +98,7 @@ fn parse_plan(fstab: &[u8]) -> Vec<PathBuf> {
         words.next().filter(|source| !source.starts_with(b"#"))?;
         Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))))
     };
-    // Swap space has no place.
+    // Swap entries have no mount point.
     fstab
         .split(|b| *b == b'\n')
         .filter_map(place)
@@ -122,9 +124,9 @@ fn unescape(word: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The mounts that other processes see, for example in containers: one table for each mount namespace that this process
-/// may inspect.
-pub fn of_others() -> impl Iterator<Item = Vec<Mount>> {
+/// Returns the mount table of every other mount namespace that this process may inspect, for
+/// example those of containers.
+pub fn read_other_namespaces() -> impl Iterator<Item = Vec<Mount>> {
     let mut seen: HashSet<PathBuf> = fs::read_link("/proc/self/ns/mnt").into_iter().collect();
     let processes = fs::read_dir("/proc")
         .into_iter()
@@ -134,26 +136,28 @@ pub fn of_others() -> impl Iterator<Item = Vec<Mount>> {
     let others = processes.filter(move |process| {
         fs::read_link(process.join("ns/mnt")).is_ok_and(|space| seen.insert(space))
     });
-    // A process may have ended meanwhile.
+    // The process may have exited in the meantime.
     others.filter_map(|process| Some(parse(&fs::read(process.join("mountinfo")).ok()?)))
 }
 
-/// Whether other mounts depend on directories of the dfs mount with this device, which is mounted at `path` on this
-/// machine: they lie in it, or are an overlay of it.
+/// Whether other mounts depend on directories of the dfs mount that has `device` and is mounted at
+/// `path` on the host: submounts, or overlays with a layer in it.
 #[must_use]
-pub fn is_built_on(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool {
+pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool {
     let ours: HashMap<u32, &Mount> = mounts
         .iter()
         .filter(|mount| mount.device == device)
         .map(|mount| (mount.id, mount))
         .collect();
-    // A mount that covers all of it depends on no name. A service that must not see `/home` has such a mount there.
+    // A mount that covers the whole dfs mount does not depend on any dentry. systemd creates such
+    // mounts, for example to hide `/home` from a service.
     let is_inside = |mount: &Mount| {
         let below = ours.get(&mount.parent);
         below.is_some_and(|below| below.path != mount.path || below.root != Path::new("/"))
     };
-    // The options may name another path to the same files, for example that of a bind mount. Of the mounts that were there
-    // `before`, the last one with the longest path is the one that this path leads to.
+    // An overlay's options may reach the same files by another path, such as a bind mount. Among
+    // the mounts that existed `before`, a path resolves to the last one with the longest matching
+    // mount point.
     let leads_to_us = |part: &Path, before: &[Mount]| {
         let above = || before.iter().filter(|mount| part.starts_with(&mount.path));
         ours.values().any(|mount| part.starts_with(&mount.path))
@@ -162,7 +166,7 @@ pub fn is_built_on(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool {
                 .is_some_and(|mount| mount.device == device)
     };
     let is_overlay = |at: usize, mount: &Mount| {
-        // The table of a container may lack the mount that its overlay was made from.
+        // A container's table may lack the mount that its overlay was created from.
         let is_part = |part: &Path| part.starts_with(path) || leads_to_us(part, &mounts[..at]);
         mount.kind == "overlay"
             && mount
@@ -185,7 +189,7 @@ mod tests {
         613 36 0:56 / /x rw - fuse sshfs#h:/ rw\ngarbage\n1 2 - x\n";
 
     #[test]
-    fn lines_of_the_table() {
+    fn parses_mountinfo() {
         let mounts = parse(LINES.as_bytes());
         assert_eq!(mounts.len(), 3);
         assert_eq!(
@@ -213,17 +217,17 @@ mod tests {
     }
 
     #[test]
-    fn what_depends_on_a_mount_is_found() {
+    fn finds_submounts_and_overlays() {
         let ours = Path::new("/tmp/a b\\");
         let with =
-            |line: &str| is_built_on(&parse(format!("{LINES}{line}\n").as_bytes()), (0, 55), ours);
+            |line: &str| has_submounts(&parse(format!("{LINES}{line}\n").as_bytes()), (0, 55), ours);
         assert!(!with(""));
         assert!(with(
             "700 612 0:60 / /tmp/a\\040b\\134/data rw - tmpfs none rw"
         ));
         assert!(
             with("700 612 0:55 /sub /tmp/a\\040b\\134/again rw - fuse.dfs 127.0.0.1:1 rw"),
-            "a bind mount in itself"
+            "a bind mount inside the mount"
         );
         assert!(
             !with("700 612 0:60 / /tmp/a\\040b\\134 rw - tmpfs none rw"),
@@ -244,7 +248,7 @@ mod tests {
         let merged =
             "701 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/elsewhere/low,upperdir=/u";
         assert!(with(&format!("{bound}\n{merged}")), "through a bind mount");
-        assert!(!with(&format!("{merged}\n{bound}")), "it was there before");
+        assert!(!with(&format!("{merged}\n{bound}")), "the overlay predates the bind mount");
         assert!(
             !with(&merged.replace("/elsewhere", "/mnt2")),
             "another file system"
@@ -252,9 +256,9 @@ mod tests {
     }
 
     #[test]
-    fn the_plan_has_a_place_for_each_file_system() {
+    fn parses_fstab_mount_points() {
         let fstab = b"# /dev/sda9 /old ext4\n\nUUID=1 / ext4 defaults 0 1\nUUID=2\t/disk\\0401/\txfs nofail\n\
             UUID=3 none swap sw 0 0\n  #x /y\nbroken\n";
-        assert_eq!(parse_plan(fstab), [Path::new("/"), Path::new("/disk 1")]);
+        assert_eq!(parse_fstab(fstab), [Path::new("/"), Path::new("/disk 1")]);
     }
 }

@@ -1,4 +1,4 @@
-//! Names and paths: any bytes except NUL and `/`.
+//! Validation of file names and paths. A name may contain any byte except NUL and `/`.
 
 use crate::error::ErrorCode;
 
@@ -26,11 +26,11 @@ pub fn check(name: &[u8]) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-/// Splits a path into its components, starting at the root. Empty components and `.` are skipped, and the leading `/`
-/// is optional.
+/// Splits a path into its components, starting at the root. Empty components and `.` are skipped,
+/// and the leading `/` is optional.
 ///
 /// # Errors
-/// As [`check`] for any component; `..` is refused.
+/// Fails if [`check`] rejects a component, which includes `..`.
 pub fn split(path: &[u8]) -> Result<Vec<&[u8]>, ErrorCode> {
     let parts: Vec<_> = path
         .split(|b| *b == b'/')

@@ -4,49 +4,50 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The failure detector's view of a storage node, as committed in the metadata cluster.
+/// The failure detector's view of a storage node, as committed in the metadata.
 ///
-/// The positions of the variants are persisted, and agree with those of [`NodeState`].
+/// The variant indexes are persisted and match those of [`NodeState`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Health {
-    /// Heartbeats arrive.
+pub enum NodeLiveness {
+    /// The node is sending heartbeats.
     Alive,
-    /// Silent for a while, or unreachable for peers.
+    /// The node has missed heartbeats, or its peers cannot reach it.
     Suspect,
-    /// Silent for so long that its copies count as lost until it returns.
+    /// Unresponsive for longer than the dead timeout: its replicas count as lost until it returns.
     Dead,
 }
 
-impl From<Health> for NodeState {
-    fn from(health: Health) -> Self {
+impl From<NodeLiveness> for NodeState {
+    fn from(health: NodeLiveness) -> Self {
         match health {
-            Health::Alive => Self::Alive,
-            Health::Suspect => Self::Suspect,
-            Health::Dead => Self::Dead,
+            NodeLiveness::Alive => Self::Alive,
+            NodeLiveness::Suspect => Self::Suspect,
+            NodeLiveness::Dead => Self::Dead,
         }
     }
 }
 
-impl fmt::Display for Health {
+impl fmt::Display for NodeLiveness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         NodeState::from(*self).fmt(f)
     }
 }
 
-/// Health and admin state of a storage node in one word: the one that restricts its use most.
+/// The combined health and admin state of a storage node: whichever restricts its use more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Heartbeats arrive.
+    /// The node is sending heartbeats.
     Alive,
-    /// Silent for a while, or unreachable for peers: reads and placements avoid it, but nothing is repaired yet.
+    /// The node has missed heartbeats, or its peers cannot reach it. Reads and placement avoid it,
+    /// but nothing is repaired yet.
     Suspect,
-    /// Silent for so long that its copies count as lost until it returns.
+    /// Unresponsive for longer than the dead timeout: its replicas count as lost until it returns.
     Dead,
-    /// Serves reads but takes no new chunks, and its copies are being moved away.
+    /// Serves reads but accepts no new chunks, and its replicas are being moved to other nodes.
     Draining,
-    /// Removed for good.
+    /// Permanently removed.
     Decommissioned,
-    /// Alive, but expected to fall silent for a while, so it takes no new chunks.
+    /// Alive, but expected to go down temporarily, so it accepts no new chunks.
     Maintenance,
 }
 

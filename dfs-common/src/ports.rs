@@ -1,6 +1,6 @@
-//! The port table. Code, scripts and documents take default ports from here and nowhere else.
+//! Default ports. Code, scripts and documentation take them from here.
 
-/// Metadata node: clients, storage nodes and other metadata nodes.
+/// The port of a metadata node, used by clients, storage nodes and other metadata nodes.
 pub const META: u16 = 4001;
-/// Storage node: clients and other storage nodes.
+/// The port of a storage node, used by clients and other storage nodes.
 pub const STORAGE: u16 = 4000;

@@ -1,4 +1,4 @@
-//! Sizes and durations as people write them: `256M`, `4MiB`, `10s`, `100ms`.
+//! Human-readable sizes, durations and timestamps: `256M`, `4MiB`, `10s`, `100ms`.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -7,9 +7,9 @@ use std::{fmt, str::FromStr, time::Duration};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ByteSize(pub u64);
 
-/// A duration with a unit: `ms`, `s`, `m`, `h`, `d`. A bare number is refused, because its unit would be unclear.
+/// A duration with a unit: `ms`, `s`, `m`, `h`, `d`. A bare number is rejected as ambiguous.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Span(pub Duration);
+pub struct HumanDuration(pub Duration);
 
 /// The text is not a size or duration.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ impl fmt::Display for ByteSize {
     }
 }
 
-impl FromStr for Span {
+impl FromStr for HumanDuration {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
@@ -90,7 +90,7 @@ impl FromStr for Span {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis();
         for (unit_ms, unit) in [
@@ -111,7 +111,7 @@ impl fmt::Display for Span {
 ///
 /// Source: H. Hinnant, "chrono-compatible low-level date algorithms", civil_from_days.
 #[must_use]
-pub fn utc(time_ns: i64) -> String {
+pub fn format_utc(time_ns: i64) -> String {
     let seconds = time_ns.div_euclid(1_000_000_000);
     let days = seconds.div_euclid(86_400);
     let second = seconds.rem_euclid(86_400);
@@ -155,19 +155,19 @@ mod tests {
 
     #[test]
     fn durations() {
-        assert_eq!("100ms".parse(), Ok(Span(Duration::from_millis(100))));
-        assert_eq!("24h".parse(), Ok(Span(Duration::from_secs(86_400))));
+        assert_eq!("100ms".parse(), Ok(HumanDuration(Duration::from_millis(100))));
+        assert_eq!("24h".parse(), Ok(HumanDuration(Duration::from_secs(86_400))));
         for bad in ["", "10", "s", "-3s", "1.5s", "3 weeks"] {
-            assert!(bad.parse::<Span>().is_err(), "{bad}");
+            assert!(bad.parse::<HumanDuration>().is_err(), "{bad}");
         }
-        assert_eq!(Span(Duration::from_secs(90)).to_string(), "90s");
+        assert_eq!(HumanDuration(Duration::from_secs(90)).to_string(), "90s");
     }
 
     #[test]
     fn times_are_utc() {
-        assert_eq!(utc(0), "1970-01-01 00:00:00");
-        assert_eq!(utc(951_782_400_000_000_000), "2000-02-29 00:00:00");
-        assert_eq!(utc(-1), "1969-12-31 23:59:59");
-        assert_eq!(utc(1_798_761_599_000_000_000), "2026-12-31 23:59:59");
+        assert_eq!(format_utc(0), "1970-01-01 00:00:00");
+        assert_eq!(format_utc(951_782_400_000_000_000), "2000-02-29 00:00:00");
+        assert_eq!(format_utc(-1), "1969-12-31 23:59:59");
+        assert_eq!(format_utc(1_798_761_599_000_000_000), "2026-12-31 23:59:59");
     }
 }

@@ -1,7 +1,7 @@
-//! The command line: flags, and mount options, which are the same flags as mount(8) writes them.
+//! Command-line flags and mount options.
 //!
-//! `-o name=value` becomes `--name value`, so every flag is also a mount option and an entry of fstab, and all of them have
-//! an environment variable and a key in the configuration file.
+//! `-o name=value` is translated to `--name value`, so every flag can be used as a mount option and
+//! in fstab. Flags can also be set by environment variable or in the configuration file.
 
 use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
 
@@ -9,7 +9,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_client::config::ClientArgs;
 use dfs_common::{
     config::{self, LogFormat, ParseError},
-    units::Span,
+    units::HumanDuration,
 };
 use tracing_subscriber::{EnvFilter, filter};
 
@@ -17,8 +17,8 @@ use tracing_subscriber::{EnvFilter, filter};
 #[derive(Parser, Clone, Debug)]
 #[command(name = "mount.dfs", version, args_override_self = true, override_usage = USAGE, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Metadata nodes as host:port,... (optional if --meta or DFS_META_ADDRS names them), with :/path to mount only
-    /// that directory of the cluster; then the mount point
+    /// Metadata nodes (host:port,...; optional with --meta), optionally followed by :/path to mount
+    /// a subdirectory; then the mount point
     #[arg(required = true, num_args = 1..=2, value_names = ["META[:/PATH]", "MOUNTPOINT"])]
     places: Vec<String>,
     /// Mount options, separated by commas
@@ -27,45 +27,45 @@ pub(crate) struct Args {
     /// Stay in the foreground
     #[arg(short, long, env = "DFS_FOREGROUND")]
     pub(crate) foreground: bool,
-    /// With --foreground, run a supervisor too, which restarts the serving process if it dies
+    /// With --foreground, restart the FUSE server if it crashes
     #[arg(long, env = "DFS_SUPERVISE")]
     pub(crate) supervise: bool,
-    /// Also log every refused operation
+    /// Log every request that returns an error
     #[arg(short, long)]
     pub(crate) verbose: bool,
-    /// Ignored; mount(8) may give it
+    /// Ignored; accepted for mount(8)
     #[arg(short = 's', hide = true)]
     _sloppy: bool,
-    /// Ignored; mount(8) may give it
+    /// Ignored; accepted for mount(8)
     #[arg(short = 'n', hide = true)]
     _no_mtab: bool,
-    /// Ignored; mount(8) may give it
+    /// Ignored; accepted for mount(8)
     #[arg(short = 't', hide = true, value_name = "TYPE")]
     _kind: Option<String>,
-    /// Refuse every change with EROFS
+    /// Mount read-only
     #[arg(long, env = "DFS_READ_ONLY")]
     pub(crate) read_only: bool,
-    /// Refuse writes to published files with EPERM; files can still be created, removed and replaced
+    /// Reject writes to committed files with EPERM; files can still be created, removed and
+    /// replaced
     #[arg(long, env = "DFS_WRITE_ONCE")]
     pub(crate) write_once: bool,
-    /// Let other users access the mount; the default when root mounts
+    /// Allow access by other users (the default for root)
     #[arg(long, env = "DFS_ALLOW_OTHER", overrides_with = "no_allow_other")]
     allow_other: bool,
-    /// Only let the user who mounts access the mount, even if that is root
+    /// Restrict access to the mounting user, even if that is root
     #[arg(long, env = "DFS_NO_ALLOW_OTHER", overrides_with = "allow_other")]
     no_allow_other: bool,
-    /// Let the kernel check permissions; always on when root mounts or with --allow-other
+    /// Let the kernel check permissions (always on for root and with --allow-other)
     #[arg(long, env = "DFS_DEFAULT_PERMISSIONS")]
     default_permissions: bool,
-    /// Keep locks (flock, fcntl) local to this mount, without asking the cluster
+    /// Keep flock and fcntl locks local to this mount
     #[arg(long, env = "DFS_LOCAL_LOCKS")]
     pub(crate) local_locks: bool,
-    /// Longest time that changes made by other mounts may stay invisible, in seconds or with a unit; 0 or none: the
-    /// kernel caches no names and attributes
+    /// Maximum staleness of cached names and attributes; 0 or none disables caching
     #[arg(long, env = "DFS_CACHE", value_name = "SECONDS", default_value = "1")]
     pub(crate) cache: TimeOrNone,
-    /// How often data that was appended with O_APPEND is published while its file stays open, in seconds or with a unit; 0 or
-    /// none: only when the file is closed or synced
+    /// Interval between background commits of O_APPEND data; 0 or none commits only on close and
+    /// fsync
     #[arg(long, env = "DFS_COMMIT", value_name = "SECONDS", default_value = "30")]
     pub(crate) commit: TimeOrNone,
     /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
@@ -78,21 +78,20 @@ pub(crate) struct Args {
         default_value_if("write_once", "true", "discard")
     )]
     pub(crate) killed: Killed,
-    /// Threads for network and protocol; one moves about 2 GB/s
+    /// Number of I/O threads; one handles about 2 GB/s
     #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) worker_threads: u16,
     /// Directory of the status socket used by `dfsctl mount` [default: /run/dfs for root, else $XDG_RUNTIME_DIR/dfs]
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR")]
     pub(crate) run_dir: Option<PathBuf>,
-    /// Address on which Prometheus can fetch metrics, as http://IP:PORT/metrics; each mount of a machine needs its own
-    /// [default: none]
+    /// Serve Prometheus metrics at http://IP:PORT/metrics; each mount needs its own address
     #[arg(long, env = "DFS_METRICS", value_name = "IP:PORT")]
     pub(crate) metrics: Option<SocketAddr>,
-    /// Write the log to this file; without it a background mount has no log
+    /// Log to this file; a background mount has no log otherwise
     #[arg(long, env = "DFS_LOG_FILE", value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,
-    /// Log filter, in the syntax of the Rust crate tracing-subscriber
+    /// Log filter, such as info or dfs_client=debug
     #[arg(long, env = "DFS_LOG", value_name = "FILTER", default_value = "info", value_parser = check_filter)]
     pub(crate) log: String,
     /// Log format
@@ -108,13 +107,13 @@ pub(crate) struct Args {
     pub(crate) config: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-    /// Why this process has no log, if it should have one
+    /// The error that prevented opening the log file, if any
     #[arg(skip)]
     pub(crate) log_error: Option<String>,
-    /// Flags of mount(2) found among the mount options
+    /// mount(2) flags found among the mount options
     #[arg(skip)]
     pub(crate) mount_flags: MountFlags,
-    /// The directory of the cluster that becomes the root of the mount: its names from the top; empty for the whole tree
+    /// Path components of the mounted subdirectory; empty for the whole tree
     #[arg(skip)]
     pub(crate) subtree: Vec<String>,
 }
@@ -132,10 +131,10 @@ Examples:
   mount -t dfs meta1:4001:/projects/moon /mnt/moon -o ro,cache=60
   meta1:4001,meta2:4001:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0   (in /etc/fstab)";
 
-/// What `-o ro` becomes.
+/// The flag that `-o ro` translates to.
 const READ_ONLY: &str = "--read-only";
 
-/// A time in seconds or with a unit; zero for none.
+/// A duration given in seconds or with a unit; `none` is zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TimeOrNone(pub(crate) Duration);
 
@@ -149,7 +148,7 @@ impl FromStr for TimeOrNone {
         if let Ok(seconds) = text.parse::<u32>() {
             return Ok(Self(Duration::from_secs(seconds.into())));
         }
-        text.parse::<Span>()
+        text.parse::<HumanDuration>()
             .map(|span| Self(span.0))
             .map_err(|error| format!("{error}, or a number of seconds, or none"))
     }
@@ -157,33 +156,35 @@ impl FromStr for TimeOrNone {
 
 impl fmt::Display for TimeOrNone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Span(self.0).fmt(f)
+        HumanDuration(self.0).fmt(f)
     }
 }
 
-/// What becomes of the unpublished changes of a program that is killed.
+/// Policy for uncommitted data of a process that is killed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Killed {
-    /// They are dropped, unless they were only appended: half a file must not replace a whole one.
+    /// Discard the data unless it was only appended, so that a partial file never replaces a
+    /// complete one.
     Discard,
-    /// They are published, as if the program had ended by itself.
+    /// Commit the data, as if the process had exited normally.
     Keep,
 }
 
-/// What mount(2) itself is told.
+/// Flags passed to mount(2).
 ///
-/// The default is `nosuid,nodev`: otherwise any client of the cluster could gain root on every other client.
+/// The default is `nosuid,nodev`: otherwise any client of the cluster could gain root on every
+/// other client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MountFlags {
     pub(crate) no_dev: bool,
     pub(crate) no_suid: bool,
     pub(crate) no_exec: bool,
     pub(crate) no_atime: bool,
-    /// Links are not followed.
+    /// Do not follow symbolic links.
     pub(crate) no_symfollow: bool,
     /// Every write is durable when it returns.
     pub(crate) sync: bool,
-    /// Change the flags of a mount that is there.
+    /// Change the flags of an existing mount.
     pub(crate) remount: bool,
 }
 
@@ -201,24 +202,25 @@ impl Default for MountFlags {
     }
 }
 
-/// The command line cannot be used.
+/// An invalid command line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Mistake {
-    /// A mount option that does not exist.
+    /// An unknown mount option.
     #[error("unknown mount option {0:?}; `mount.dfs --help` lists them")]
     UnknownOption(String),
-    /// A mount option with a value where none belongs, or without.
+    /// A mount option with a missing or unexpected value.
     #[error("mount option {0:?} {1}")]
     BadOption(String, &'static str),
-    /// No cluster named.
+    /// No metadata node was given.
     #[error(
-        "no metadata node named: give host:port,... before the mount point, or set DFS_META_ADDRS"
+        "no metadata node given: put host:port,... before the mount point, or set \
+         DFS_META_ADDRS"
     )]
     NoCluster,
-    /// A part of the tree that is not named from its top.
+    /// The subdirectory path contains `..`.
     #[error("{0:?} is not a valid cluster path: use an absolute path without `..`")]
     BadSubtree(String),
-    /// Everything else.
+    /// An invalid flag or configuration file.
     #[error(transparent)]
     Parse(#[from] ParseError),
 }
@@ -230,7 +232,7 @@ impl Args {
     ) -> Result<Self, Mistake> {
         let (mut args, options) = split_options(args.into_iter().collect());
         let mut flags = MountFlags::default();
-        // Behind the other flags, so that mount options win; in front of a `--`.
+        // Insert after the other flags, so that mount options take precedence, but before `--`.
         let at = args
             .iter()
             .position(|arg| arg == "--")
@@ -241,7 +243,8 @@ impl Args {
         let mut parsed = Self::from_arg_matches_mut(&mut matches)
             .map_err(|error| Mistake::Parse(ParseError::Clap(error)))?;
         parsed.mount_flags = flags;
-        // The processes that run in `/` need it too. It fails only for an empty path, which could not be read.
+        // The background processes run in `/`. This fails only for an empty path, which could not
+        // have been read.
         parsed.config = parsed
             .config
             .and_then(|path| std::path::absolute(path).ok());
@@ -266,7 +269,7 @@ impl Args {
         }
     }
 
-    /// Where to mount.
+    /// The mount point as given on the command line.
     pub(crate) fn mountpoint(&self) -> PathBuf {
         self.places
             .last()
@@ -274,7 +277,8 @@ impl Args {
             .expect("clap requires one")
     }
 
-    /// What stands in the first column of mount(8): as in fstab, so that it finds out that it is mounted already.
+    /// The source shown in the mount table. It matches fstab, so that mount(8) recognizes an
+    /// existing mount.
     pub(crate) fn source(&self) -> String {
         match self.places.as_slice() {
             [source, _] if !source.starts_with(':') => source.clone(),
@@ -283,18 +287,18 @@ impl Args {
         }
     }
 
-    /// Whether other users may use the mount.
+    /// Whether other users may access the mount.
     pub(crate) fn serves_others(&self, is_root: bool) -> bool {
         self.allow_other || is_root && !self.no_allow_other
     }
 
-    /// Whether the kernel checks who may do what.
+    /// Whether the kernel checks permissions.
     pub(crate) fn checks_permissions(&self, is_root: bool) -> bool {
         self.default_permissions || is_root || self.allow_other
     }
 }
 
-/// `host:port,host:port:/path` as addresses and path. A path begins with a slash, which no address contains.
+/// Splits `host:port,host:port:/path` into addresses and path. Addresses never contain a slash.
 fn split_source(source: &str) -> (&str, &str) {
     source
         .find(":/")
@@ -314,7 +318,8 @@ fn names_of(path: &str) -> Result<Vec<String>, Mistake> {
     }
 }
 
-/// Checks a log filter here already: a serving process continues without a log if it cannot start one.
+/// Validates the log filter early, because the FUSE server continues without a log if it cannot
+/// start one.
 fn check_filter(text: &str) -> Result<String, filter::ParseError> {
     EnvFilter::try_new(text).map(|_| text.to_owned())
 }
@@ -329,7 +334,7 @@ fn check_address(address: &str) -> Result<(), Mistake> {
     })
 }
 
-/// Takes the values of every `-o` out of the arguments.
+/// Removes every `-o` from the arguments; returns the remaining arguments and the options.
 pub(crate) fn split_options(args: Vec<OsString>) -> (Vec<OsString>, Vec<String>) {
     let mut rest = Vec::new();
     let mut options = Vec::new();
@@ -364,7 +369,7 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             None => (option.as_str(), None),
         };
         if key == "rw" {
-            // The last one counts, as mount(8) has it.
+            // The last of `ro` and `rw` wins, as in mount(8).
             args.retain(|arg| arg != READ_ONLY);
             continue;
         }
@@ -414,8 +419,8 @@ fn is_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
     true
 }
 
-/// Options of mount(8) and systemd that mean nothing to a file system, and those of the kernel that mount(8) reads from the
-/// table of mounts and gives back for a remount.
+/// Whether an option is accepted and ignored: options meant for mount(8) or systemd, and kernel
+/// options that mount(8) copies from the mount table on remount.
 fn is_accepted(key: &str) -> bool {
     const NAMES: [&str; 32] = [
         "user_id",
@@ -485,7 +490,7 @@ mod tests {
         }
         assert!(
             !parse("a:1 /m -o ro,rw").expect("good").read_only,
-            "the last one counts"
+            "the last option wins"
         );
     }
 
@@ -539,7 +544,7 @@ mod tests {
                 no_suid: false,
                 ..MountFlags::default()
             },
-            "the last one counts"
+            "the last option wins"
         );
     }
 

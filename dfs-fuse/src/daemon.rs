@@ -1,13 +1,14 @@
-//! Runs the mount in the background, with three processes.
+//! Runs the mount in the background, using three processes.
 //!
 //! ```text
-//!   mount.dfs … DIR          starts the supervisor, waits for its report, prints an error, exits
-//!     └ dfs-supervisor … DIR keeps the mount's descriptors, restarts the server if it dies (`supervisor`)
-//!         └ mount.dfs … DIR  serves the mount
+//!   mount.dfs … DIR          launcher: starts the supervisor, waits for its result, exits
+//!     └ dfs-supervisor … DIR supervisor: holds the descriptors, restarts the server if it dies
+//!         └ mount.dfs … DIR  server: handles FUSE requests
 //! ```
 //!
-//! All three run the same program. When the mount is ready, the supervisor writes a zero byte to its standard output;
-//! after a failure it writes the error, which the first process prints, so that `mount` shows it and fails.
+//! All three run the same binary. When the mount is ready, the supervisor writes a zero byte to its
+//! standard output. On failure it writes the error instead, which the launcher prints, so that
+//! `mount` shows it and fails.
 
 use std::{
     env,
@@ -23,10 +24,10 @@ use crate::config::{self, Args};
 
 /// Reports that the mount is ready.
 const READY_BYTE: u8 = 0;
-/// Environment variables that tell a process its role and the mount point.
+/// Environment variables that pass the role and the mount point to a child process.
 const ROLE_VARIABLE: &str = "DFS_MOUNT_ROLE";
 const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_PLACE";
-/// Path of the running program.
+/// Path of the running binary.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The role of this process.
@@ -41,7 +42,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// The role given by the environment.
+    /// Reads the role from the environment.
     pub(crate) fn of_process() -> Self {
         let place = || {
             env::var_os(MOUNTPOINT_VARIABLE)
@@ -59,7 +60,7 @@ impl Role {
     }
 }
 
-/// Reports the outcome of the start to the process that started the supervisor, over standard output.
+/// Sends the startup result from the supervisor to the launcher, over standard output.
 pub(crate) struct Report(());
 
 impl Report {
@@ -77,9 +78,9 @@ impl Report {
         self.say(error.as_bytes())
     }
 
-    /// Writes the report and closes standard output, which ends the message.
+    /// Writes the message and closes standard output to terminate it.
     fn say(self, words: &[u8]) -> io::Result<()> {
-        // The reader may have been killed. The mount continues without it.
+        // The launcher may have been killed; the mount continues regardless.
         let _ = io::stdout()
             .write_all(words)
             .and_then(|()| io::stdout().flush());
@@ -87,7 +88,8 @@ impl Report {
     }
 }
 
-/// Starts the supervisor for `mountpoint` and waits for its report. The inner error is the one that it reports.
+/// Starts the supervisor for `mountpoint` and waits for its startup result, which is the inner
+/// `Result`.
 ///
 /// # Errors
 /// A system call fails.
@@ -104,7 +106,7 @@ pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), Str
     let word = child
         .stdout
         .take()
-        .map_or_else(|| Err("it has no output".to_owned()), wait);
+        .map_or_else(|| Err("cannot read the supervisor's output".to_owned()), wait);
     if word.is_err() {
         child.wait()?;
     }
@@ -118,9 +120,10 @@ pub(crate) fn arguments(args: &Args) -> io::Result<Vec<OsString>> {
 }
 
 fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsString>> {
-    // The last occurrence of an option counts, so these replace the original ones. An absolute log file needs no flag, and
-    // one from the configuration file must not get any: after an upgrade the file may name another one. The status socket
-    // stays in its directory, because `dfsctl mount upgrade` waits for the next process there.
+    // The last occurrence of a flag wins, so these override the originals. A log file that is
+    // already absolute gets no flag, so that the configuration file can change it at the next
+    // upgrade. The run directory is always fixed, because `dfsctl mount upgrade` waits for the new
+    // server there.
     let log_file = args.log_file.as_deref().filter(|path| path.is_relative());
     let paths = [
         ("--run-dir=", args.run_dir.as_deref()),
@@ -133,7 +136,7 @@ fn with_absolute_paths(all: Vec<OsString>, args: &Args) -> io::Result<Vec<OsStri
         .filter_map(|(flag, path)| Some((flag, path?)))
     {
         added.push(with_path(flag, &std::path::absolute(path)?));
-        // A mount option would count more than the flag.
+        // A mount option would take precedence over the flag.
         options.retain(|option| !option.replace('_', "-").starts_with(&flag[2..]));
     }
     if !options.is_empty() {
@@ -150,14 +153,15 @@ fn with_path(flag: &str, path: &Path) -> OsString {
     text
 }
 
-/// The command that starts the serving process of the mount at `mountpoint`, with the configuration file `config`.
+/// Builds the command that starts the FUSE server for `mountpoint` with the configuration file
+/// `config`.
 pub(crate) fn server(
     program: &Path,
     config: Option<&Path>,
     mountpoint: &Path,
     arguments: &[OsString],
 ) -> Command {
-    // Of several configuration files, the first is read.
+    // Only the first `--config` is read.
     let config = config.map(|path| with_path("--config=", path));
     let arguments: Vec<OsString> = config
         .into_iter()
@@ -200,13 +204,14 @@ fn wait(mut reading: impl Read) -> Result<(), String> {
     }
     if said.is_empty() {
         return Err(
-            "the mounting process ended without a message; run with -f to see its log".to_owned(),
+            "the supervisor exited without reporting an error; run with -f to see its log".to_owned(),
         );
     }
     Err(String::from_utf8_lossy(&said).into_owned())
 }
 
-/// Starts a new session without a terminal, and changes to `/`, which nobody wants to unmount.
+/// Starts a new session without a controlling terminal, and changes to `/` so that no file system
+/// is kept busy.
 ///
 /// # Errors
 /// A system call fails.
@@ -217,7 +222,8 @@ pub(crate) fn leave_session() -> io::Result<()> {
     env::set_current_dir("/")
 }
 
-/// Closes the terminal, and the pipe to the process that started this one.
+/// Redirects the standard streams to `/dev/null`, which closes the terminal and the pipe to the
+/// launcher.
 fn leave_terminal() -> io::Result<()> {
     let null = OpenOptions::new()
         .read(true)
@@ -238,7 +244,7 @@ mod tests {
 
     fn heard(words: &[u8]) -> Result<(), String> {
         let (reading, mut writing) = io::pipe().expect("pipe");
-        writing.write_all(words).expect("room in the pipe");
+        writing.write_all(words).expect("the pipe has space");
         drop(writing);
         wait(reading)
     }

@@ -56,25 +56,26 @@ use pages::Pages;
 pub(crate) use publish::save_regularly;
 use seen::Seen;
 
-/// Number of versions whose checksum is kept, complete or not. Each takes a few hundred bytes.
+/// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
+/// bytes.
 const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
-/// Files for which a refused write was logged. A program that tries again and again is logged once.
+/// Number of files remembered to avoid logging a rejected write repeatedly.
 const REFUSED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
-/// Number of files that are announced to the cluster at a time before a name is removed.
+/// Maximum number of write leases acquired concurrently before an unlink or rename.
 const HOLDS_MAX: usize = 128;
-/// How long rename waits to learn whether the replaced file, if it is open for writing, has another name.
+/// How long rename waits to learn whether a replaced file that is open for writing has other links.
 const GONE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of a mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Options {
-    /// The cluster's inode that is the root of the mount.
+    /// The inode that is the root of the mount.
     pub(crate) root: InodeId,
-    /// Whether changes of published content are refused.
+    /// Whether modifications of committed files are rejected with EPERM.
     pub(crate) write_once: bool,
-    /// Longest time for which names and attributes may be out of date.
+    /// Maximum staleness of cached names and attributes; zero disables caching.
     pub(crate) cache_ttl: Duration,
-    /// Whether the changes of killed programs are published like those of programs that exit.
+    /// Whether data written by a killed process is committed.
     pub(crate) keeps_killed: bool,
 }
 
@@ -85,11 +86,11 @@ pub(crate) struct Found {
     pub(crate) ttl: Duration,
 }
 
-/// Versions published by this process.
+/// Commit counters of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Publications {
     pub(crate) done: AtomicU64,
-    /// Those that failed, so that a program got an error or changes were lost.
+    /// Commits that failed, so that an application got an error or data was lost.
     pub(crate) failed: AtomicU64,
 }
 
@@ -105,17 +106,17 @@ pub(crate) struct Fs<B: Backend> {
     pages: Mutex<Pages>,
     listed: Mutex<dir::Listed>,
     seen: Mutex<Seen>,
-    /// Names of files that were created here and are not yet published.
+    /// Names of files created on this mount that are not committed yet.
     pending: Mutex<Names>,
-    /// Names of files that were created here and are still open for writing.
+    /// Names of files created on this mount that are still open for writing.
     written: Mutex<Names>,
     sha256s: Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<xattr::Hashed>>>>,
-    /// Files for which a refused write was logged, with `write_once`.
+    /// Files for which a write rejected by `write_once` has been logged.
     refused: Mutex<LruCache<InodeId, ()>>,
     lock_owners: Mutex<LockOwners>,
     df: Df,
     publications: Publications,
-    /// Major and minor number of the mount, once it has them.
+    /// Major and minor device number of the mount, once known.
     device: OnceLock<(u32, u32)>,
 }
 
@@ -143,7 +144,7 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// To be called when the kernel has given the mount a device number.
+    /// Sets the device number that the kernel assigned to the mount.
     pub(crate) fn set_device(&self, major: u32, minor: u32) {
         self.device.get_or_init(|| (major, minor));
     }
@@ -155,12 +156,12 @@ impl<B: Backend> Fs<B> {
             .is_some_and(|device| caller::holds_another(pid, *device, ino))
     }
 
-    /// Versions published by this process.
+    /// Commit counters of this process.
     pub(crate) fn publications(&self) -> &Publications {
         &self.publications
     }
 
-    /// Returns `attr` with the unpublished changes of its writer, if it has one.
+    /// Returns `attr` with any uncommitted changes applied.
     fn patched(&self, attr: Attr) -> Attr {
         match self.inodes.get(attr.ino) {
             Some(inode) => inode.patch(attr).0,
@@ -168,9 +169,9 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Decides how long the kernel may cache `attr`, which was requested at `mark`. Not at all while a writer changes
-    /// the inode, or while cached handles of several versions are open, because the kernel has only one size for each
-    /// inode.
+    /// Computes the TTL of `attr`, which was requested at `seq`. It is zero while the inode has
+    /// uncommitted changes or cached handles of another version, because the kernel keeps only one
+    /// size per inode.
     pub(crate) fn found(&self, mark: Mark, attr: Attr) -> Found {
         let (attr, has_writer) = match self.inodes.get(attr.ino) {
             Some(inode) => inode.patch(attr),
@@ -188,8 +189,8 @@ impl<B: Backend> Fs<B> {
         Found { attr, ttl }
     }
 
-    /// The cluster's inode for a number of the kernel. The kernel's inode 1 is the root of the mount, which need not be
-    /// the cluster's root.
+    /// Maps a kernel inode number to a cluster inode. The kernel's inode 1 is the root of the
+    /// mount, which may be a subdirectory.
     pub(crate) fn inode(&self, number: u64) -> InodeId {
         if number == InodeId::ROOT.0 {
             self.options.root
@@ -202,7 +203,7 @@ impl<B: Backend> Fs<B> {
         &self.coherence
     }
 
-    /// Inodes that the kernel can use without looking up a name.
+    /// Inodes that the kernel can use without a lookup.
     fn reached(&self) -> Reached {
         let mut dirs = self.dirs.map(dir::DirStream::ino);
         dirs.push(self.options.root);
@@ -212,18 +213,18 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Ends the lease; returns whether there was one.
+    /// Drops the cache lease and invalidates the kernel's caches. Returns whether a lease was held.
     pub(crate) fn lose_lease(&self) -> bool {
         self.coherence.lose(&self.reached())
     }
 
-    /// To be called if a change made through this mount may have taken effect, now or later, without the kernel knowing
-    /// it.
+    /// Invalidates the kernel's caches after an operation with an unknown outcome, which may still
+    /// take effect later.
     pub(crate) fn doubt(&self) {
         self.coherence.doubt(&self.reached());
     }
 
-    /// Makes the kernel drop what it cached while a previous process served the mount.
+    /// Invalidates everything that the kernel cached under a previous server.
     pub(crate) fn take_over_kernel(&self) {
         self.coherence.take_over(&self.reached());
     }
@@ -238,9 +239,9 @@ impl<B: Backend> Fs<B> {
         Ok(self.found(mark, attr))
     }
 
-    /// Looks up a name, and waits while it belongs to a file left behind by a failed creation. Such a file disappears
-    /// within a second or two after the cluster is reachable again. Until then it may hide a file that another mount
-    /// has published under the name.
+    /// Looks up a name, retrying while it refers to a file left by a failed create. Such a file
+    /// disappears within seconds once the cluster is reachable; until then it may hide a file that
+    /// another mount committed under the same name.
     async fn settled(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         let mut pause = Duration::from_millis(2);
         loop {
@@ -254,15 +255,15 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Whether a file was created by this client, never published, and is not open here. Either its creation or its
-    /// writer has failed, or it is just being created. It disappears or becomes open as soon as the cluster and this
-    /// mount can communicate.
+    /// Whether a file was created by this client, was never committed, and is not open here: its
+    /// create or its writer failed, or the create is still in progress. The state resolves as soon
+    /// as the cluster is reachable.
     fn is_left_behind(&self, attr: &Attr) -> bool {
         attr.kind == FileKind::File && attr.file_id.is_none() && self.inodes.get(attr.ino).is_none()
     }
 
-    /// Runs `act`, which needs an unused name. If the name is taken by a file left behind by a failed creation, it
-    /// waits for that to disappear and tries again.
+    /// Runs `create`, which needs an unused name. If a file left by a failed create has the name,
+    /// waits for it to disappear and retries once.
     async fn occupy<T, F>(
         &self,
         parent: InodeId,
@@ -285,7 +286,8 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Returns the attributes of an inode, with the size that the version open as `handle` has.
+    /// Returns the attributes of an inode. With `handle`, the size is that of the version the
+    /// handle reads.
     pub(crate) async fn getattr(&self, ino: InodeId, handle: Option<u64>) -> Result<Found, Error> {
         if let Some(found) = self.coherence.dir(ino) {
             if ino == self.options.root {
@@ -322,8 +324,8 @@ impl<B: Backend> Fs<B> {
                         .as_ref()
                         .and_then(|inode| inode.orphan_attr())
                         .ok_or(error)?;
-                    // Nobody else can change this inode any more. Without a cached size, the kernel would ask before each
-                    // read.
+                    // No other mount can change an unlinked inode. Without a cached size, the
+                    // kernel would send GETATTR before each read.
                     let found = self.found(mark, attr);
                     return Ok(match self.version_of(handle).await {
                         Some(version) => self.of_version(found, &version).await,
@@ -342,9 +344,9 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// The attributes for a reader with a cached version. The kernel asks for the size before each read, so this is
-    /// where the reader continues with a newer version that only appends to its own. Otherwise it keeps the size of its
-    /// own version.
+    /// Adjusts attributes for a reader of `version`. The kernel requests the size before each read,
+    /// so this is where the reader advances to a newer version that only extends its own. Otherwise
+    /// it keeps the size of its version.
     async fn of_version(&self, mut found: Found, version: &Version<B::Reader>) -> Found {
         let ino = found.attr.ino;
         let inode = self.inodes.get(ino);
@@ -357,11 +359,10 @@ impl<B: Backend> Fs<B> {
             && (found.attr.file_id != Some(version.id()) || appending().is_some())
         {
             self.make_way(&found.attr).await;
-            // A version read around the page cache is not shared with other handles.
+            // A version that bypasses the page cache is not shared with other handles.
             self.follow(ino, version, found.attr.file_id).await;
         }
-        // With a smaller size, the kernel would discard what a program has written through a memory mapping after the
-        // end of this version.
+        // With a smaller size, the kernel would discard mmap writes beyond the end of this version.
         let is_mapped = inode
             .as_ref()
             .is_some_and(|inode| inode.mapped_writer().is_some());
@@ -384,14 +385,14 @@ impl<B: Backend> Fs<B> {
             found.ttl = Duration::ZERO;
         }
         if found.ttl.is_zero() {
-            // Others may be writing. A new time would make the kernel drop its pages, which is only needed when a mapping of
-            // another version has put its bytes into them.
+            // A new mtime makes the kernel drop its pages. That is needed only when a mapping of
+            // another version has filled them, not whenever another process writes.
             found.attr.mtime_ns = version.modified().saturating_add(foreign);
         }
         found
     }
 
-    /// Whether changed attributes of a file are published with its content, and need no call to the cluster before.
+    /// Whether attribute changes of a file are deferred to its first commit and so need no RPC.
     pub(crate) fn postpones_attrs(&self, ino: InodeId) -> bool {
         self.inodes
             .get(ino)
@@ -491,7 +492,7 @@ impl<B: Backend> Fs<B> {
         Ok(self.made(mark, parent, attr))
     }
 
-    /// Notes a new entry of `parent`.
+    /// Records a new entry in `parent` and builds the reply.
     fn made(&self, mark: Mark, parent: InodeId, attr: Attr) -> Found {
         self.coherence.changed_here(parent);
         self.found(mark, attr)
@@ -508,7 +509,7 @@ impl<B: Backend> Fs<B> {
         let attr = self
             .occupy(parent, name, || self.backend.link(ino, parent, name))
             .await?;
-        // With several names, this mount no longer tracks which of them still exist.
+        // The mount does not track the names of files with several links.
         self.inodes.distrust();
         self.written.lock().settle(ino);
         if let Some(inode) = self.inodes.get(ino) {
@@ -520,18 +521,18 @@ impl<B: Backend> Fs<B> {
         Ok(found)
     }
 
-    /// To be called before a name is removed, because it may be the last name of a file that is open for writing here.
-    /// The cluster keeps such a file only for writers that it knows, so all of them are announced, but each only once.
-    /// There may be thousands, so they are announced together.
+    /// Acquires write leases before a name is removed, because it may be the last name of a file
+    /// that is open for writing here, and the cluster keeps an unlinked file only while it has a
+    /// write lease. There may be thousands of such files, so the leases are acquired concurrently.
     async fn hold_written(&self) {
         let hold = |inode: Arc<OpenInode<B>>| async move {
-            // A failure must not fail the removal. The writer of that file gets the error with its next write.
+            // An error must not fail the removal. The file's next write reports it.
             match inode.hold(&*self.backend).await {
                 Ok(()) => {}
-                // Another mount has removed the file, so later removals need not announce it again.
+                // Another mount has removed the file, so later removals can skip it.
                 Err(error) if error.is_not_found() => inode.lost_name(true),
                 Err(error) => {
-                    tracing::debug!(ino = inode.ino.0, %error, "cannot keep a file for its writer")
+                    tracing::debug!(ino = inode.ino.0, %error, "cannot acquire the write lease of an open file")
                 }
             }
         };
@@ -594,12 +595,13 @@ impl<B: Backend> Fs<B> {
         Ok(())
     }
 
-    /// `ino` has lost the name that this mount knows. Another mount may have renamed the file in the meantime, so only
-    /// the cluster knows whether it still has a name. Without one, nothing written to it has to be published.
+    /// Handles the loss of the name by which this mount knows `ino`. Another mount may have renamed
+    /// the file, so only the cluster knows whether a link remains. If none does, nothing needs to
+    /// be committed.
     async fn lost_name(&self, ino: Option<InodeId>) {
         if let Some(inode) = ino.and_then(|ino| self.inodes.get(ino)) {
             inode.lost_name(false);
-            // Without an answer, the next publication asks the cluster.
+            // On timeout, the next commit finds out.
             let answer = tokio::time::timeout(GONE_TIMEOUT, self.is_gone(inode.ino)).await;
             if matches!(answer, Ok(Ok(true))) {
                 inode.lost_name(true);
@@ -608,7 +610,7 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-/// Applies a change that is made at `now_ns` to attributes, except for the change time.
+/// Applies `change` to `attr` at time `now_ns`, leaving the ctime unchanged.
 fn apply(attr: &mut Attr, change: SetAttr, now_ns: i64) {
     let time = |time: SetTime| time.at(now_ns);
     attr.mode = change.mode.unwrap_or(attr.mode);

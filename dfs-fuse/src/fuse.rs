@@ -1,9 +1,9 @@
 //! The FUSE adapter: decodes requests, calls the file system, and sends the replies.
 //!
-//! Request threads never wait. The future of an answer is polled once on the request thread, because many answers are
-//! available at once (a chunk in the read-ahead window, room in a write buffer, attributes of an open file). If it has
-//! to wait, it continues on the runtime. Every answer has a time limit, and comes at once if the waiting program is
-//! killed (`flights`).
+//! Request threads never block. Many requests can complete immediately (a chunk in the read-ahead
+//! window, space in a write buffer, attributes of an open file), so their future is polled once on
+//! the request thread and moves to the runtime only if it is pending. Every request has a deadline
+//! and is cancelled when the calling process is killed (see `inflight`).
 
 mod answer;
 mod convert;
@@ -24,7 +24,7 @@ use std::{
 };
 
 use dfs_client::{NewNode, RenameFlags, Seek};
-use dfs_common::{FileKind, SetAttr, lock::Class};
+use dfs_common::{FileKind, SetAttr, lock::LockClass};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
     INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyCreate, ReplyData,
@@ -49,26 +49,26 @@ use crate::fs::{
     xattr::{SetMode, is_kept},
 };
 
-/// Largest write request, bytes. Larger ones gain nothing; the kernel's default of 128 KiB costs a fifth of the
-/// throughput.
+/// Maximum size of a write request, bytes. Larger requests gain nothing; the kernel's default of
+/// 128 KiB costs a fifth of the throughput.
 const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Most bytes in one answer to copy_file_range(2), which has 32 bits for the number. A multiple of every chunk size, so
-/// that the next call of a long copy starts on a chunk border too.
+/// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count. A multiple
+/// of every chunk size, so that the next request of a long copy is chunk-aligned too.
 const COPY_BYTES_MAX: u64 = 2 << 30;
-/// Most requests in progress for which no program waits: read-ahead of many files, releases.
+/// Maximum number of concurrent background requests (read-ahead, release).
 const BACKGROUND_MAX: u16 = 128;
 
-/// Cache time for a new file. After its creation, open(2) asks for its permissions, which must not take another request.
-/// The kernel rounds this up to its next tick.
+/// Attribute TTL of a new file, so that the permission check in open(2) needs no second request.
+/// The kernel rounds it up to one tick.
 const CREATED_TTL: Duration = Duration::from_nanos(1);
 
 fn name(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
 
-/// The errno of an operation on an inode. If the inode is gone, its name may have a new one, for example after an
-/// editor on another mount has saved the file. ESTALE makes the kernel look up the name again, while ENOENT would go
-/// directly to the program.
+/// Maps ENOENT to ESTALE for operations on an inode. The name may refer to a new inode by now, for
+/// example after an editor on another mount saved the file. ESTALE makes the kernel repeat the
+/// lookup, whereas ENOENT would be returned to the application.
 fn of_inode(errno: Errno) -> Errno {
     if errno.code() == libc::ENOENT {
         Errno::ESTALE
@@ -79,20 +79,20 @@ fn of_inode(errno: Errno) -> Errno {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Not enabled: SETXATTR_EXT and HANDLE_KILLPRIV_V2, which fuser 0.18 handles incorrectly, and WRITEBACK_CACHE,
-        // which would hide write errors from the programs.
+        // Not enabled: SETXATTR_EXT and HANDLE_KILLPRIV_V2, which fuser 0.18 handles incorrectly,
+        // and WRITEBACK_CACHE, which would hide write errors from applications.
         for flag in [
             InitFlags::FUSE_ATOMIC_O_TRUNC,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_CACHE_SYMLINKS,
-            // Makes the kernel ask for the size before each read, unless it may cache it: it has one size for all
-            // versions of a file.
+            // Makes the kernel revalidate the size before each read once the attributes have
+            // expired. It keeps one size for all versions of a file.
             InitFlags::FUSE_AUTO_INVAL_DATA,
         ] {
             if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "the kernel does not offer this");
+                tracing::debug!(?flag, "FUSE capability not supported by the kernel");
             }
         }
         if config
@@ -100,7 +100,8 @@ impl Filesystem for Adapter {
             .is_err()
         {
             tracing::warn!(
-                "programs cannot map files for writing (mmap with MAP_SHARED): this needs Linux 6.6"
+                "writable shared mappings (mmap with MAP_SHARED) are unavailable: they \
+                 require Linux 6.6"
             );
         }
         if !self.has_local_locks {
@@ -108,7 +109,8 @@ impl Filesystem for Adapter {
                 if config.add_capabilities(flag).is_err() {
                     tracing::warn!(
                         ?flag,
-                        "the kernel does not pass on locks: they apply within this mount only"
+                        "the kernel does not forward lock requests; locks are local to this \
+                         mount"
                     );
                 }
             }
@@ -149,13 +151,14 @@ impl Filesystem for Adapter {
             Asked::new(Operation::Lookup, parent, req),
             work,
             move |outcome| match outcome {
-                // Another mount has changed the name since the request, and the kernel was already notified.
+                // Another mount changed the name during the request, and the invalidation has
+                // already been sent.
                 Ok(Some((found, true))) => {
                     let attr = convert::attr(&found.attr);
                     reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
                 }
                 Ok(Some((found, false))) => answer::reply_entry(&fs, &found, reply),
-                // Inode 0 tells the kernel that the name does not exist, and that it may cache this.
+                // Inode 0 is a cacheable negative entry.
                 Ok(None) => match fs.coherence().negative_ttl() {
                     Some(ttl) => reply.entry_with_ttls(
                         &Duration::ZERO,
@@ -165,7 +168,8 @@ impl Filesystem for Adapter {
                     ),
                     None => reply.error(Errno::ENOENT),
                 },
-                // After other errors than ENOMEM, the kernel drops the name and unmounts what is mounted there.
+                // On any error other than ENOMEM, the kernel drops the dentry and detaches its
+                // submounts.
                 Err(errno) if errno.code() == libc::EIO && fs.coherence().is_built_on() => {
                     reply.error(Errno::ENOMEM)
                 }
@@ -258,7 +262,7 @@ impl Filesystem for Adapter {
         let gid = req.gid();
         let work = async move {
             let kind =
-                kind.ok_or_else(|| Error::refused(libc::EINVAL, "mknod of an unknown kind"))?;
+                kind.ok_or_else(|| Error::refused(libc::EINVAL, "unknown file type"))?;
             fs.mknod(
                 fs.inode(parent.0),
                 &entry,
@@ -350,7 +354,7 @@ impl Filesystem for Adapter {
             if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
                 return Err(Error::refused(
                     libc::EINVAL,
-                    "whiteouts are for overlay file systems",
+                    "RENAME_WHITEOUT is not supported",
                 ));
             }
             let flags = RenameFlags {
@@ -405,7 +409,8 @@ impl Filesystem for Adapter {
             give_back,
             move |outcome| match outcome {
                 Ok(opened) => {
-                    // The kernel may still have the size of an older version, which would truncate this one.
+                    // The kernel may still cache the size of an older version, which would cut
+                    // reads short.
                     if opened.caching != Caching::Keep && !opened.is_size_told {
                         opener.coherence().forget_attr(opener.inode(ino.0));
                     }
@@ -441,8 +446,8 @@ impl Filesystem for Adapter {
             }
             Ok::<(Found, Opened), Error>((found, opened))
         };
-        // This reply has one cache time for name and attributes. Attributes of a file being written must not be cached
-        // for longer.
+        // This reply has a single TTL for the name and the attributes. Attributes of a file that is
+        // being written must not be cached longer.
         let back = Arc::clone(&self.fs);
         let give_back =
             move |(_, opened): (Found, Opened)| async move { back.unclaimed(opened.handle).await };
@@ -475,7 +480,7 @@ impl Filesystem for Adapter {
         reply: ReplyData,
     ) {
         let fs = Arc::clone(&self.fs);
-        // The kernel names a lock owner for read(2) without the page cache, but not when it fills a page.
+        // The kernel sets a lock owner for direct reads, but not when it fills the page cache.
         let is_page = lock_owner.is_none();
         if is_page {
             fs.page_read(fh.0);
@@ -516,21 +521,21 @@ impl Filesystem for Adapter {
         if !from_cache {
             self.fs.note_changer(fh.0, locks::process(req, lock_owner));
         }
-        // A write by anybody but root removes the set-user-id bits.
+        // A write by anyone but root clears the set-user-ID and set-group-ID bits.
         let drops_bits =
             write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.is_plain(fh.0);
-        // `flags` are the current ones of the descriptor, which may differ from those at open. A write from a memory
-        // mapping always has a valid offset.
+        // `flags` are the descriptor's current flags, which may differ from those at open.
+        // Write-back from a memory mapping always has a valid offset.
         let place = match flags.0 & libc::O_APPEND != 0 {
             _ if from_cache => WriteOffset::Mapped(offset),
             true => WriteOffset::End,
             false => WriteOffset::At(offset),
         };
-        // Copied directly from the request, which nearly always succeeds. A write that has to wait starts again with its own copy
-        // of the data, and puts the same bytes in the same place.
+        // The fast path copies directly from the request buffer and nearly always succeeds. A write
+        // that would block restarts with its own copy of the data, which is idempotent.
         let work = self.fs.write_at_once(fh.0, place, data);
-        // With O_SYNC or O_DSYNC (which O_SYNC includes) a write must be durable when it returns. Without the page
-        // cache the kernel leaves this to the file system.
+        // With O_DSYNC (implied by O_SYNC) a write must be durable when it returns. For direct I/O
+        // the kernel leaves this to the file system.
         let is_synced = flags.0 & libc::O_DSYNC != 0 && !from_cache;
         let asked = Asked::new(
             if place == WriteOffset::End {
@@ -590,7 +595,7 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let pid = req.pid();
         let work = async move {
-            // Flushed before the unlock: whoever gets the lock next must find what was written under it.
+            // Flush before unlocking, so that the next lock holder sees the data.
             let flushed = fs.flush(fh.0, pid).await;
             fs.unlock_records(fs.inode(ino.0), lock_owner.0).await;
             flushed
@@ -617,7 +622,7 @@ impl Filesystem for Adapter {
         pid: u32,
         reply: ReplyLock,
     ) {
-        // Only fcntl(2) can ask for a conflicting lock, flock(2) cannot.
+        // Only fcntl(2) can query for a conflicting lock; flock(2) cannot.
         let range = locks::Range {
             start,
             end,
@@ -625,7 +630,7 @@ impl Filesystem for Adapter {
             pid,
         };
         let fs = Arc::clone(&self.fs);
-        let request = range.request(Class::Record, lock_owner);
+        let request = range.request(LockClass::Record, lock_owner);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
         self.ask(
             Asked::new(Operation::Getlk, ino, req),
@@ -746,7 +751,7 @@ impl Filesystem for Adapter {
         self.answer(asked, work, move |outcome| match outcome {
             Ok((Ok(()), reply)) => reply.ok(),
             Ok((Err(error), reply)) => reply.error(counters.errno(asked, &error)),
-            // After the time limit the reply is still owned by the work, and answers EIO when it is dropped.
+            // After a timeout the future still owns the reply, which sends EIO when dropped.
             Err(_) => {}
         });
     }
@@ -763,7 +768,7 @@ impl Filesystem for Adapter {
         let work = async move {
             let outcome = fs
                 .readdir(fh.0, offset, true, |entry| {
-                    // An unpublished file that has just been closed has no attributes and no name any more.
+                    // An uncommitted file that was just closed no longer has attributes or a name.
                     let Some(found) = entry.attr else {
                         return false;
                     };
@@ -810,7 +815,7 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        // Every change of a directory is durable before it is answered.
+        // Directory changes are already durable when they return.
         reply.ok();
     }
 
@@ -861,7 +866,8 @@ impl Filesystem for Adapter {
         let work = async move { fs.getxattr(fs.inode(ino.0), &key).await };
         let asked = Asked::new(Operation::Getxattr, ino, req);
         let reply = answer::reply_xattr(size, reply);
-        // The kernel asks for the others by itself, and often.
+        // The kernel frequently requests unsupported attributes on its own; those are answered
+        // inline.
         if is_kept {
             self.ask(asked, work, reply)
         } else {
@@ -895,9 +901,9 @@ impl Filesystem for Adapter {
     }
 
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        // With default_permissions, which allow_other implies, the kernel checks permissions itself and never asks.
-        // Otherwise only the user who mounted gets here, and may do everything except execute a file that nobody may
-        // execute.
+        // With default_permissions (implied by allow_other) the kernel checks permissions and never
+        // sends this request. Otherwise the caller is the mounting user, who may do everything
+        // except execute a file that has no execute bit.
         if !mask.contains(AccessFlags::X_OK) {
             return reply.ok();
         }
@@ -908,7 +914,7 @@ impl Filesystem for Adapter {
             if may_execute {
                 Ok(())
             } else {
-                Err(Error::refused(libc::EACCES, "nobody may execute the file"))
+                Err(Error::refused(libc::EACCES, "the file has no execute permission"))
             }
         };
         self.ask(
@@ -937,7 +943,7 @@ impl Filesystem for Adapter {
             let what = Allocate::from_mode(mode).ok_or_else(|| {
                 Error::refused(
                     libc::EOPNOTSUPP,
-                    "files cannot be collapsed or opened up in the middle",
+                    "unsupported fallocate mode",
                 )
             })?;
             fs.allocate(fh.0, offset, length, what).await
@@ -959,10 +965,10 @@ impl Filesystem for Adapter {
             let what = match whence {
                 libc::SEEK_DATA => Seek::Data,
                 libc::SEEK_HOLE => Seek::Hole,
-                _ => return Err(Error::refused(libc::EINVAL, "the kernel seeks by itself")),
+                _ => return Err(Error::refused(libc::EINVAL, "unsupported lseek whence")),
             };
             let offset = u64::try_from(offset)
-                .map_err(|_| Error::refused(libc::ENXIO, "before the start"))?;
+                .map_err(|_| Error::refused(libc::ENXIO, "negative offset"))?;
             fs.seek(fh.0, offset, what).await
         };
         self.ask(

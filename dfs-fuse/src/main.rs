@@ -28,7 +28,7 @@ use anyhow::Context as _;
 use clap::error::ErrorKind;
 use dfs_common::{
     config::{LogFormat, ParseError},
-    crash,
+    failpoint,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -44,14 +44,14 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(mistake) => {
             if matches!(Role::of_process(), Role::Server(_)) {
-                // If that fails, the supervisor reports the exit code.
+                // If this fails, the supervisor reports the exit code.
                 let _ = supervisor()
                     .and_then(|line| line.send(&Word::Failed(mistake.to_string()), &[]));
             }
             return explain(&mistake);
         }
     };
-    let armed = match crash::arm() {
+    let armed = match failpoint::arm() {
         Ok(armed) => armed,
         Err(error) => {
             eprintln!("mount.dfs: {error}");
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     match start(&args, armed) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // A serving process has reported the error to its supervisor, which prints it here.
+            // A FUSE server sends its error to the supervisor, which prints it.
             if !matches!(Role::of_process(), Role::Server(_)) {
                 eprintln!("mount.dfs: {error:#}");
             }
@@ -95,23 +95,24 @@ fn explain(mistake: &Mistake) -> ExitCode {
     }
 }
 
-fn start(args: &Args, armed: Option<crash::Armed>) -> anyhow::Result<()> {
+fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
     let mountpoint = match Role::of_process() {
         Role::Starter => mount::check_mountpoint(&args.mountpoint())?,
         Role::Supervisor(mountpoint) => {
             start_log(args, false)?;
-            daemon::leave_session().context("cannot go to the background")?;
+            daemon::leave_session().context("cannot daemonize")?;
             return mount::supervise(args, &mountpoint, Some(Report::of_process()));
         }
         Role::Server(mountpoint) => {
-            // The first process has checked that the log can be written. If that has changed, the mount continues without.
+            // The launcher has checked that the log is writable. If that has changed, continue
+            // without a log.
             let mut args = args.clone();
             args.log_error = start_log(&args, args.foreground)
                 .err()
                 .map(|error| format!("{error:#}"));
             if !args.foreground {
                 daemon::leave_session()
-                    .context("cannot leave the directory where it was started")?;
+                    .context("cannot detach from the terminal")?;
             }
             return serve_supervised(&args, &mountpoint);
         }
@@ -129,14 +130,14 @@ fn start(args: &Args, armed: Option<crash::Armed>) -> anyhow::Result<()> {
             false => serve(args, &mountpoint, None),
         };
     }
-    // Opened here too, so that an invalid path is reported on the terminal.
+    // Open the log here too, so that an invalid path is reported on the terminal.
     start_log(args, false)?;
     daemon::start(args, &mountpoint)
-        .context("cannot go to the background")?
+        .context("cannot daemonize")?
         .map_err(anyhow::Error::msg)
 }
 
-/// The channel of a serving process to its supervisor, which is standard input.
+/// The FUSE server's channel to its supervisor, passed as standard input.
 fn supervisor() -> io::Result<Channel> {
     Ok(Channel::inherited(
         io::stdin().as_fd().try_clone_to_owned()?,
@@ -144,7 +145,7 @@ fn supervisor() -> io::Result<Channel> {
 }
 
 fn serve_supervised(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
-    let supervisor = Arc::new(supervisor().context("there is no supervisor")?);
+    let supervisor = Arc::new(supervisor().context("cannot open the channel to the supervisor")?);
     let outcome = serve(args, mountpoint, Some(&supervisor));
     let word = match &outcome {
         Ok(()) => Word::Ended,
@@ -154,13 +155,13 @@ fn serve_supervised(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
         }
     };
     if let Err(error) = supervisor.send(&word, &[]) {
-        tracing::info!(%error, "the supervisor is gone");
+        tracing::info!(%error, "cannot notify the supervisor");
     }
     outcome
 }
 
 fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<Channel>>) -> anyhow::Result<()> {
-    // Sets the name also if the program was started by the path of its file.
+    // The binary may have been started through `/proc/self/fd`, so set the name explicitly.
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };
     let runtime = dfs_proto::runtime::builder(args.worker_threads)
@@ -179,11 +180,11 @@ fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
     } else {
         args.log.as_str()
     };
-    // fuser logs every reply that comes too late, which is normal after a program was killed.
+    // fuser logs every late reply, which is normal after a caller was killed.
     let filter = EnvFilter::try_new(format!("fuser=off,{filter}"))
         .with_context(|| format!("--log {filter:?}"))?;
-    // By default, a log that cannot be written (for example to a full disk) is reported by eprintln!, which panics and
-    // would end the process.
+    // By default a failed log write (for example to a full disk) is reported with eprintln!, which
+    // can panic.
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .log_internal_errors(false);

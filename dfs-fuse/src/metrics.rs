@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use dfs_proto::metrics::{self, Registry, figures};
+use dfs_proto::metrics::{self, Registry, register_collector};
 
 use crate::status::Facts;
 
@@ -18,22 +18,22 @@ pub(crate) async fn serve(address: SocketAddr, facts: Facts) {
 fn registry(facts: Facts) -> Registry {
     let mut registry = metrics::registry();
     facts.counters.register(&mut registry);
-    figures(&mut registry, move |sheet| {
+    register_collector(&mut registry, move |sheet| {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut waiting = facts.flights.waiting();
-        // Another program may keep a lock as long as it likes.
+        // Lock waits are unbounded by design.
         waiting.retain(|operation| !operation.waits_for_lock);
         let oldest = waiting
             .first()
             .map_or(0.0, |oldest| oldest.age.as_secs_f64());
         sheet.gauge(
             "dfs_mount_waiting_operations",
-            "Operations that wait for the cluster",
+            "FUSE requests waiting for the cluster",
             waiting.len(),
         );
         sheet.gauge(
             "dfs_mount_oldest_operation_seconds",
-            "Age of the oldest operation that waits",
+            "Age of the oldest waiting FUSE request",
             oldest,
         );
         let used = facts.dfs.memory_usage().0;
@@ -48,18 +48,18 @@ fn registry(facts: Facts) -> Registry {
             "Size of the memory budget",
             limit,
         );
-        let help = "Storage nodes that the mount avoids because they do not answer";
+        let help = "Storage nodes that the mount avoids because they are unresponsive";
         sheet.gauge("dfs_mount_avoided_nodes", help, facts.dfs.avoided_nodes());
         let publications = facts.fs.publications();
-        let help = "File versions published by close, fsync and the like";
+        let help = "Successful file commits";
         sheet.counter("dfs_mount_publications", help, count(&publications.done));
-        let help = "File versions that could not be published: programs got an error, or changes were lost";
+        let help = "Failed file commits: an application got an error, or data was lost";
         sheet.counter(
             "dfs_mount_publication_failures",
             help,
             count(&publications.failed),
         );
-        let help = "Processes that served this mount before";
+        let help = "Restarts of this mount's FUSE server";
         sheet.counter("dfs_mount_restarts", help, facts.predecessors);
     });
     registry

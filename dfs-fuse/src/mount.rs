@@ -1,4 +1,4 @@
-//! The life of a mount: connects to the cluster, mounts, serves, and unmounts.
+//! Mount lifecycle: connect to the cluster, mount, serve, unmount.
 
 pub(crate) mod channel;
 pub(crate) mod device;
@@ -17,8 +17,8 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use channel::{Channel, Handover, Order, Word};
-use dfs_client::{Dfs, SavedSession, mounts};
-use dfs_common::{ErrorCode, FileKind, InodeId, ledger::Ledger};
+use dfs_client::{Client, SavedSession, mount_control};
+use dfs_common::{ErrorCode, FileKind, InodeId, record_file::RecordFile};
 use served::Served;
 pub(crate) use supervisor::run as supervise;
 use tokio::{
@@ -35,14 +35,14 @@ use crate::{
     status::{self, Facts, Socket},
 };
 
-/// Read-ahead of the kernel, KiB. The default of 128 costs a sequential reader a third of its throughput.
+/// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
 const READ_AHEAD_KIB: u32 = 1024;
-/// How long the kernel may take to release the mount after an unmount. Then the process ends anyway, and programs that
-/// still have files open get ENOTCONN.
+/// How long to wait for the kernel to release the mount after unmounting. Then the server exits
+/// anyway, and files that are still open return ENOTCONN.
 const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the last operations may take after that, unless written data would be lost.
+/// How long to wait for outstanding requests after that, unless written data would be lost.
 const LAST_OPERATIONS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time to end the session with the cluster. Otherwise it ends with its lease.
+/// Timeout for closing the session. On timeout the session expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the absolute path of the mount point.
@@ -51,12 +51,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The mount point does not exist, is not a directory, or is a mount whose process has died.
 pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
     let full = path.canonicalize().map_err(|error| match error.raw_os_error() {
-        Some(libc::ENOENT) => anyhow!("mount point {} does not exist; make it: mkdir -p {0}", path.display()),
+        Some(libc::ENOENT) => anyhow!("mount point {} does not exist; create it: mkdir -p {0}", path.display()),
         Some(libc::ENOTCONN) => anyhow!(
-            "{} is a mount whose process has ended; free it first: umount {0} (or fusermount3 -u {0})",
+            "{} is a disconnected mount; unmount it first: umount {0} (or fusermount3 -u {0})",
             path.display()
         ),
-        _ => anyhow!("mount point {}: {error}", path.display()),
+        _ => anyhow!("cannot access mount point {}: {error}", path.display()),
     })?;
     if !full.is_dir() {
         bail!("mount point {} is not a directory", path.display());
@@ -64,7 +64,7 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
     Ok(full)
 }
 
-/// The signals that end the mount.
+/// The signals that cause an unmount.
 struct Stop {
     terminate: Signal,
     interrupt: Signal,
@@ -109,11 +109,11 @@ impl Stop {
     }
 }
 
-/// Mounts, or takes over the mount of a previous process, and serves it until it is unmounted or a signal arrives.
-/// Reports to the supervisor when the mount exists and when it answers.
+/// Creates or takes over a mount, and serves it until it is unmounted or a signal arrives. Reports
+/// progress to the supervisor.
 ///
 /// # Errors
-/// The cluster does not answer, or the mount cannot be made or taken over.
+/// The cluster is unreachable, or the mount cannot be created or taken over.
 pub(crate) async fn run(
     args: &Args,
     mountpoint: &Path,
@@ -132,14 +132,14 @@ pub(crate) async fn run(
         let file = left
             .ledger
             .try_clone()
-            .context("cannot keep the ledger")?
+            .context("cannot duplicate the checkpoint file descriptor")?
             .into();
         let (opened, records) =
-            Ledger::open(file).context("what the process before this one has left")?;
+            RecordFile::open(file).context("cannot read the checkpoint of the previous FUSE server")?;
         ledger = Some(opened);
         found = records;
     } else if supervisor.is_some() {
-        ledger = Some(Ledger::new().context("cannot make a ledger for a successor")?);
+        ledger = Some(RecordFile::new().context("cannot create the checkpoint file")?);
     }
     let saved = ledger
         .clone()
@@ -147,7 +147,7 @@ pub(crate) async fn run(
     let locks = saved.as_ref().map(SavedSession::locks).unwrap_or_default();
     let dfs = tokio::select! {
         dfs = connect(args, mountpoint, saved) => dfs?,
-        signal = &mut stop_signal => bail!("{signal} before the cluster answered"),
+        signal = &mut stop_signal => bail!("received {signal} while connecting to the cluster"),
     };
     let counters = Arc::new(Counters::default());
     let outcome = async {
@@ -157,9 +157,9 @@ pub(crate) async fn run(
             None => served.attach(ledger).await?,
         };
         if let Some(supervisor) = supervisor {
-            supervisor.send(&Word::Ready, &[]).context("the supervisor is gone")?;
+            supervisor.send(&Word::Ready, &[]).context("the supervisor has exited")?;
         }
-        // After a signal the process has to end soon, since systemd and others do not wait long.
+        // After a signal the timeout is shorter, because systemd and others do not wait long.
         let mut patience = dfs.options().deadline * TRANSFER_TIME_FACTOR;
         tokio::select! {
             outcome = &mut serving.ended => outcome.unwrap_or(Ok(())).context("the FUSE session failed")?,
@@ -170,16 +170,16 @@ pub(crate) async fn run(
                 patience = dfs.options().deadline;
             }
         }
-        // The kernel does not wait for the release of the last files, which publishes what was written through memory
-        // mappings.
+        // The kernel does not wait for the last RELEASE requests, which commit data written through
+        // memory mappings.
         let last = Instant::now();
         while !serving.gate.shut(LAST_OPERATIONS_TIMEOUT).await {
-            // On a slow link, publishing may take as long as for a close.
+            // On a slow link, a commit may take as long as a close.
             if last.elapsed() >= patience || !serving.fs.is_publishing() {
                 let waited = last.elapsed();
                 tracing::warn!(
                     ?waited,
-                    "gave up operations that were still waiting for the cluster after the mount had ended"
+                    "abandoned requests that were still waiting for the cluster after unmount"
                 );
                 break;
             }
@@ -188,37 +188,38 @@ pub(crate) async fn run(
     }
     .await;
     if supervisor.is_some() && outcome.is_err() {
-        // The next process continues the session. If there is none, it ends with its lease.
+        // The next server resumes the session. If there is none, the session expires with its
+        // lease.
         return outcome;
     }
     if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
-        tracing::debug!("the cluster did not hear the goodbye; the session ends with its lease");
+        tracing::debug!("timed out closing the session; it will expire with its lease");
     }
     tracing::info!(%counters, "unmounted");
     outcome
 }
 
-/// Receives the order of the supervisor: the mount to take over, or `None` for a new one.
+/// Receives the supervisor's command: the mount to take over, or `None` to create a new one.
 fn receive_order(supervisor: &Channel) -> anyhow::Result<Option<Handover>> {
     let order = supervisor
         .receive::<Order>()
-        .context("the supervisor's order")?;
-    match order.context("the supervisor is gone")? {
+        .context("cannot receive the supervisor's command")?;
+    match order.context("the supervisor has exited")? {
         (Order::Mount, _) => Ok(None),
         (Order::TakeOver(facts), descriptors) => Ok(Some(
-            Handover::from_parts(facts, descriptors).context("the supervisor's order")?,
+            Handover::from_parts(facts, descriptors).context("cannot receive the supervisor's command")?,
         )),
     }
 }
 
-/// Changes the kernel's flags of an existing mount, for `mount -o remount`.
+/// Changes the flags of an existing mount, for `mount -o remount`.
 ///
 /// # Errors
-/// The path is not a dfs mount, or the kernel refuses.
+/// The path is not a dfs mount, or mount(2) fails.
 pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
     let place = mountpoint.display();
-    let seen = mounts::seen_at(mountpoint)
-        .with_context(|| format!("cannot tell what is mounted on {place}"))?;
+    let seen = mount_control::device_at(mountpoint)
+        .with_context(|| format!("cannot determine what is mounted on {place}"))?;
     if seen.is_some() {
         device::change_flags(&request(args, mountpoint))
     } else {
@@ -237,14 +238,15 @@ fn request(args: &Args, mountpoint: &Path) -> device::Request {
     }
 }
 
-/// Finds the directory of the cluster that becomes the root of the mount.
-async fn find_root(dfs: &Dfs, names: &[String]) -> anyhow::Result<InodeId> {
+/// Resolves the cluster directory that becomes the root of the mount.
+async fn find_root(dfs: &Client, names: &[String]) -> anyhow::Result<InodeId> {
     let mut ino = InodeId::ROOT;
     for (i, name) in names.iter().enumerate() {
         let path = || format!("/{}", names[..=i].join("/"));
         let attr = dfs.lookup(ino, name.as_bytes()).await.map_err(|error| match error.code {
             ErrorCode::NotFound => anyhow!(
-                "there is no {} in the cluster; make it (dfsctl mkdir {0}), or mount an existing directory",
+                "{} does not exist in the cluster; create it (dfsctl mkdir {0}), or mount an \
+                 existing directory",
                 path()
             ),
             _ => anyhow!(error).context(format!("cannot find {} in the cluster", path())),
@@ -258,7 +260,7 @@ async fn find_root(dfs: &Dfs, names: &[String]) -> anyhow::Result<InodeId> {
         }
         ino = attr.ino;
     }
-    // Checked before mounting, so that no mount is made that does not answer.
+    // Check before mounting, to avoid creating an unresponsive mount.
     dfs.getattr(ino)
         .await
         .context("cannot read the directory to be mounted")?;
@@ -269,7 +271,7 @@ async fn connect(
     args: &Args,
     mountpoint: &Path,
     saved: Option<SavedSession>,
-) -> anyhow::Result<Dfs> {
+) -> anyhow::Result<Client> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let description = format!(
         "{} pid {} on {}",
@@ -280,18 +282,18 @@ async fn connect(
     let options = args.client.options(description);
     let within = options.deadline;
     let cluster = options.meta.join(", ");
-    let is_inherited = saved.as_ref().is_some_and(SavedSession::is_inherited);
+    let is_inherited = saved.as_ref().is_some_and(SavedSession::has_previous_session);
     let dfs = match saved {
-        Some(saved) => Dfs::inherit(options, saved).await,
-        None => Dfs::connect_admin(options).await,
+        Some(saved) => Client::resume(options, saved).await,
+        None => Client::connect_lazy(options).await,
     }?;
     if is_inherited {
-        // Programs are waiting, and the cluster may be unreachable. So the mount answers at once, and each operation
-        // waits for the cluster until its own time limit.
+        // Applications are waiting and the cluster may be unreachable, so start serving
+        // immediately. Each request waits for the cluster until its own deadline.
         tokio::spawn(open_session(dfs.clone()));
         return Ok(dfs);
     }
-    // The client has its own deadlines. This one only guards against a defect there.
+    // The client has its own deadline; this one is only a safeguard.
     let outcome = timeout(within + Duration::from_secs(5), dfs.open_session()).await;
     let hint = format!(
         "cannot reach the cluster at {cluster}; is a metadata node running there? (dfsctl --meta {cluster} status)"
@@ -300,19 +302,19 @@ async fn connect(
     match outcome {
         Ok(Ok(())) => Ok(dfs),
         Ok(Err(error)) => Err(anyhow!(error).context(hint)),
-        Err(_) => Err(anyhow!("no answer within {within:?}").context(hint)),
+        Err(_) => Err(anyhow!("no response within {within:?}").context(hint)),
     }
 }
 
-/// Opens the session of the previous process again before its lease ends, because the locks depend on it.
-async fn open_session(dfs: Dfs) {
+/// Resumes the previous server's session before its lease expires, because the locks belong to it.
+async fn open_session(dfs: Client) {
     while let Err(error) = dfs.open_session().await {
-        tracing::warn!(%error, "cannot resume the session of the previous process yet");
+        tracing::warn!(%error, "cannot resume the session of the previous FUSE server; retrying");
     }
 }
 
-/// Opens the status socket, and serves metrics if they are wanted. A mount works without them, so a failure is only
-/// logged.
+/// Opens the status socket and, if configured, the metrics endpoint. The mount works without them,
+/// so failures are only logged.
 fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> Option<Socket> {
     if let Some(address) = args.metrics {
         tokio::spawn(metrics::serve(address, facts.clone()));
@@ -320,7 +322,7 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> 
     let run_dir = args
         .run_dir
         .clone()
-        .unwrap_or_else(|| mounts::run_dir(device::is_root()));
+        .unwrap_or_else(|| mount_control::run_dir(device::is_root()));
     status::serve(
         &run_dir,
         libc::minor(device),
@@ -328,22 +330,22 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> 
         facts,
     )
     .inspect_err(|error| {
-        tracing::warn!("no status socket, so `dfsctl mount` cannot ask this mount: {error:#}")
+        tracing::warn!("cannot open the status socket, so `dfsctl mount` cannot query this mount: {error:#}")
     })
     .ok()
     .flatten()
 }
 
-/// Device number of the new mount. It comes from the kernel's mount table and not from stat(2) on the mount: a process
-/// that waits for its own answer can neither be killed nor unmounted.
+/// Device number of the new mount. It is read from the mount table, not with stat(2): a process
+/// that waits for its own FUSE reply can be neither killed nor unmounted.
 fn device_of(mountpoint: &Path) -> anyhow::Result<u64> {
-    // Old kernels leave out lines while other mounts disappear.
+    // Old kernels skip lines of the mount table during concurrent unmounts.
     for _ in 0..10 {
-        if let Some(minor) = mounts::seen_at(mountpoint).context("cannot tell what is mounted")? {
+        if let Some(minor) = mount_control::device_at(mountpoint).context("cannot read the mount table")? {
             return Ok(libc::makedev(0, minor));
         }
     }
-    bail!("the mount was made, and the kernel's table does not have it")
+    bail!("cannot find the new mount in the mount table")
 }
 
 /// Raises the read-ahead, which is 128 KiB by default and can only be changed by root.
@@ -354,20 +356,21 @@ fn set_read_ahead(device: u64) {
         libc::minor(device)
     );
     if let Err(error) = std::fs::write(&path, READ_AHEAD_KIB.to_string()) {
-        tracing::debug!(path, %error, "the kernel's read-ahead stays as it is");
+        tracing::debug!(path, %error, "cannot set the kernel's read-ahead");
     }
 }
 
-/// Unmounts. With `own` it only unmounts that device: another file system may have been mounted over it, or in its
-/// place after `umount -l`. `is_served` tells whether a process still answers requests.
+/// Unmounts. With `own`, only that device is unmounted: another file system may have been mounted
+/// over it, or in its place after `umount -l`. `is_served` says whether a FUSE server is still
+/// running.
 async fn detach(mountpoint: &Path, own: Option<u64>, is_served: bool) -> anyhow::Result<()> {
-    let seen = mounts::seen_at(mountpoint).context("cannot tell what is mounted")?;
+    let seen = mount_control::device_at(mountpoint).context("cannot read the mount table")?;
     if own.is_some_and(|own| seen != Some(libc::minor(own))) {
-        tracing::info!("something else is mounted there by now, and stays");
+        tracing::info!("not unmounting: another file system is now mounted there");
         return Ok(());
     }
     let path = mountpoint.to_owned();
     spawn_blocking(move || device::detach(&path, is_served))
         .await
-        .context("the unmounting thread panicked")?
+        .context("the unmount thread panicked")?
 }

@@ -1,7 +1,8 @@
-//! The status socket. It answers even if the cluster is unreachable or all threads of the runtime are busy.
+//! The status socket, which responds even if the cluster is unreachable or the runtime is
+//! saturated.
 //!
-//! A separate thread serves one caller after the other. Only an upgrade has a thread of its own, since it may take minutes,
-//! and an administrator who got no answer meanwhile would take the mount for dead. Only the user who mounted may connect.
+//! A dedicated thread serves connections one at a time. An upgrade gets its own thread, because it
+//! may take minutes and the mount must not look dead meanwhile. Only the mounting user may connect.
 
 use std::{
     ffi::OsStr,
@@ -25,9 +26,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use dfs_client::{
-    Dfs,
-    mounts::{
-        self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Operation, Report, Upgraded,
+    Client,
+    mount_control::{
+        self, ABORT_REQUEST, STATUS_REQUEST, UPGRADE_REQUEST, AbortResponse, CacheMode, InflightOperation, MountStatus, UpgradeResponse,
     },
 };
 use dfs_common::InodeId;
@@ -39,56 +40,56 @@ use crate::{
     mount::channel::{Channel, Word},
 };
 
-/// After this time without an answer the cluster counts as unreachable. Longer than any healthy answer takes, but short
-/// enough for a waiting person.
+/// The cluster is reported as unreachable after this timeout: longer than any healthy response, but
+/// short enough for interactive use.
 const PROBE_LIMIT: Duration = Duration::from_secs(1);
-/// Longest time for a caller to send its request, and to receive the answer.
+/// Read and write timeout of a connection.
 const CALLER_LIMIT: Duration = Duration::from_secs(1);
-/// Longest time for operations to finish before another process takes over.
+/// How long an upgrade waits for active requests to finish.
 const LEAVE_LIMIT: Duration = Duration::from_secs(10);
-/// Most operations in one report.
+/// Maximum number of requests listed in a report.
 const OPERATIONS_MAX: usize = 1000;
 
-/// Sources of a report, and of the metrics.
+/// The state from which the status report and the metrics are built.
 #[derive(Clone)]
 pub(crate) struct Facts {
-    pub(crate) dfs: Dfs,
-    pub(crate) fs: Arc<Fs<Dfs>>,
+    pub(crate) dfs: Client,
+    pub(crate) fs: Arc<Fs<Client>>,
     pub(crate) flights: Arc<Flights>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) since: Instant,
     pub(crate) gate: Arc<Gate>,
-    /// The supervisor, which starts the next process.
+    /// The channel to the supervisor, if there is one.
     pub(crate) supervisor: Option<Arc<Channel>>,
-    /// Number of processes that served the mount before.
+    /// Number of previous servers of this mount.
     pub(crate) predecessors: u64,
-    /// Why the last upgrade failed, if the old program had to continue.
+    /// Why the last upgrade was rolled back, if it was.
     pub(crate) refusal: Option<String>,
-    /// Why the process has no log, if it should have one.
+    /// The error that prevented opening the log file, if any.
     pub(crate) log_error: Option<String>,
-    /// Whether an upgrade is in progress. There is only one at a time.
+    /// Whether an upgrade is in progress.
     pub(crate) is_leaving: Arc<AtomicBool>,
 }
 
-/// The open socket; dropping this removes it.
+/// The bound socket; dropping it removes the socket file.
 pub(crate) struct Socket {
     path: PathBuf,
-    /// Not used again as long as this process listens.
+    /// Inode number of the socket file, which cannot be reused while this process listens.
     ino: u64,
 }
 
 impl Socket {
-    /// Opens the socket of the mount on `device`, in place of one that an earlier mount or process has left. Returns
-    /// `None` if the mount no longer exists: the kernel may have given the device number to another one.
+    /// Binds the socket of the mount on `device`, replacing any stale one. Returns `None` if the
+    /// mount no longer exists, because the kernel may have reassigned the device number.
     fn open(
         run_dir: &Path,
         device: u32,
         is_mounted: impl FnOnce() -> bool,
     ) -> anyhow::Result<Option<(Self, UnixListener)>> {
         fs::create_dir_all(run_dir)
-            .with_context(|| format!("cannot make {}", run_dir.display()))?;
-        let path = mounts::socket(run_dir, device);
-        // Gets its name when it can be used, so that there is always one while processes take over from each other.
+            .with_context(|| format!("cannot create {}", run_dir.display()))?;
+        let path = mount_control::socket(run_dir, device);
+        // Bind under a temporary name and rename, so that a socket exists throughout a takeover.
         let new = run_dir.join(format!("{device}.{}", process::id()));
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -99,9 +100,9 @@ impl Socket {
         let listener = UnixListener::bind(&new)
             .with_context(|| format!("cannot listen on {}", new.display()))?;
         fs::set_permissions(&new, fs::Permissions::from_mode(0o600))
-            .with_context(|| format!("cannot keep others from {}", new.display()))?;
+            .with_context(|| format!("cannot set the permissions of {}", new.display()))?;
         let ino = fs::metadata(&new)
-            .with_context(|| format!("cannot look at {}", new.display()))?
+            .with_context(|| format!("cannot stat {}", new.display()))?
             .ino();
         if !is_mounted() {
             fs::remove_file(&new).with_context(|| format!("cannot remove {}", new.display()))?;
@@ -114,16 +115,17 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // After an unmount, the kernel may already have given the device number to another mount with its own socket.
+        // After an unmount, another mount may already have the device number and its own socket.
         if fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.ino)
             && let Err(error) = fs::remove_file(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "the status socket stays behind");
+            tracing::debug!(path = %self.path.display(), %error, "cannot remove the status socket");
         }
     }
 }
 
-/// Opens the socket of the mount on `device`, and answers requests on it. Returns `None` if the mount no longer exists.
+/// Opens the socket of the mount on `device` and serves requests on it. Returns `None` if the mount
+/// no longer exists.
 ///
 /// # Errors
 /// The directory or the socket cannot be created.
@@ -142,7 +144,7 @@ pub(crate) fn serve(
         .spawn(move || {
             for caller in listener.incoming() {
                 if let Err(error) = caller.and_then(|caller| answer(caller, &runtime, &facts)) {
-                    tracing::debug!(%error, "somebody asked for the status and did not get it");
+                    tracing::debug!(%error, "cannot serve a status request");
                 }
             }
         })
@@ -156,28 +158,28 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
     let mut question = String::new();
     BufReader::new((&caller).take(64)).read_line(&mut question)?;
     let text = match question.trim() {
-        ASK_STATUS => serde_json::to_string(&report(runtime, facts))?,
-        ASK_ABORT => {
+        STATUS_REQUEST => serde_json::to_string(&report(runtime, facts))?,
+        ABORT_REQUEST => {
             let operations = facts.flights.abort() as u64;
             tracing::warn!(
                 operations,
-                "an administrator ended the operations in flight"
+                "an administrator aborted the requests in flight"
             );
-            serde_json::to_string(&Aborted { operations })?
+            serde_json::to_string(&AbortResponse { operations })?
         }
-        ASK_UPGRADE => {
+        UPGRADE_REQUEST => {
             if !facts.is_leaving.swap(true, Ordering::SeqCst) {
                 return begin_upgrade(caller, runtime.clone(), facts.clone())
                     .inspect_err(|_| facts.is_leaving.store(false, Ordering::SeqCst));
             }
-            serde_json::to_string(&Upgraded {
-                refused: Some("another upgrade is in progress".to_owned()),
+            serde_json::to_string(&UpgradeResponse {
+                error: Some("another upgrade is in progress".to_owned()),
             })?
         }
         other => {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("nobody knows {other:?}"),
+                format!("unknown request {other:?}"),
             ));
         }
     };
@@ -185,11 +187,11 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
     caller.write_all(b"\n")
 }
 
-/// Starts the thread of an upgrade, which answers the caller.
+/// Starts the upgrade thread, which responds to the caller.
 fn begin_upgrade(caller: UnixStream, runtime: Handle, facts: Facts) -> io::Result<()> {
     let run = move || {
         if let Err(error) = upgrade(&caller, &runtime, &facts) {
-            tracing::debug!(%error, "somebody asked for an upgrade and does not know that it was refused");
+            tracing::debug!(%error, "cannot send the response to an upgrade request");
         }
     };
     thread::Builder::new()
@@ -198,7 +200,7 @@ fn begin_upgrade(caller: UnixStream, runtime: Handle, facts: Facts) -> io::Resul
         .map(drop)
 }
 
-/// Hands over the mount to another process. Returns only if that is impossible.
+/// Exits so that a new server takes over the mount. Returns only if that is impossible.
 fn upgrade(mut caller: &UnixStream, runtime: &Handle, facts: &Facts) -> io::Result<()> {
     let outcome = runtime.block_on(leave(facts));
     if outcome.is_err() {
@@ -206,51 +208,53 @@ fn upgrade(mut caller: &UnixStream, runtime: &Handle, facts: &Facts) -> io::Resu
     }
     let refused = outcome.as_ref().err().map(|error| format!("{error:#}"));
     if let Some(why) = &refused {
-        tracing::info!(why, "this process keeps the mount: the upgrade was refused");
+        tracing::info!(why, "upgrade rejected");
     }
-    let mut text = serde_json::to_vec(&Upgraded { refused })?;
+    let mut text = serde_json::to_vec(&UpgradeResponse { error: refused })?;
     text.push(b'\n');
     let written = caller.write_all(&text);
     if outcome.is_ok() {
-        tracing::info!("left the mount to the next process");
-        // The process exits without dropping anything, because that would remove what the next process needs.
+        tracing::info!("exiting for upgrade");
+        // Exit without running destructors, which would remove the checkpoint records that the next
+        // server needs.
         // SAFETY: ends the process; nothing after it runs.
         unsafe { libc::_exit(0) };
     }
     written
 }
 
-/// Finishes everything that would be lost with this process, and informs the supervisor. Returns what must not be
-/// dropped before this process has ended.
+/// Quiesces the mount, commits all dirty data and notifies the supervisor. The returned checkpoint
+/// entries must stay alive until the process exits.
 async fn leave(facts: &Facts) -> anyhow::Result<Vec<HandoverEntry>> {
     let supervisor = facts.supervisor.as_deref().context(
-        "there is no supervisor to start another process: the mount is in the foreground without --supervise, or Linux is older than 6.9",
+        "the mount has no supervisor: it runs in the foreground without --supervise, or Linux \
+         is older than 6.9",
     )?;
-    let program = std::env::current_exe().context("cannot tell where the program is")?;
+    let program = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
     let program = installed_now(&program);
-    // Otherwise operations would be held back in vain.
+    // Avoid blocking requests for an upgrade that is bound to fail.
     facts
         .dfs
         .getattr(InodeId::ROOT)
         .await
-        .context("the cluster does not answer")?;
+        .context("the cluster is unreachable")?;
     if !facts.gate.shut(LEAVE_LIMIT).await {
-        bail!("operations are still under way after {LEAVE_LIMIT:?}");
+        bail!("requests are still in progress after {LEAVE_LIMIT:?}");
     }
     let outcome = async {
         facts
             .fs
             .publish_all()
             .await
-            .context("cannot publish the files that are open for writing")?;
+            .context("cannot commit the files that are open for writing")?;
         let listings = facts
             .fs
             .record_listings()
             .await
-            .context("cannot record the directories that are being read")?;
+            .context("cannot checkpoint the open directories")?;
         supervisor
             .send(&Word::Next(program), &[])
-            .context("the supervisor is gone")?;
+            .context("the supervisor has exited")?;
         Ok(listings)
     }
     .await;
@@ -260,30 +264,30 @@ async fn leave(facts: &Facts) -> anyhow::Result<Vec<HandoverEntry>> {
     outcome
 }
 
-/// Path of the program, which may have been replaced since it was started.
+/// Path of the installed binary, which may have replaced the running one.
 fn installed_now(program: &Path) -> PathBuf {
     let text = program.as_os_str().as_bytes();
     let text = text.strip_suffix(b" (deleted)").unwrap_or(text);
     PathBuf::from(OsStr::from_bytes(text))
 }
 
-fn report(runtime: &Handle, facts: &Facts) -> Report {
+fn report(runtime: &Handle, facts: &Facts) -> MountStatus {
     let unreachable = probe(runtime, &facts.dfs);
     let waiting = facts.flights.waiting();
     let (memory_used_bytes, memory_peak_bytes) = facts.dfs.memory_usage();
     let (requests, refused, failed) = facts.counters.counts();
-    Report {
+    MountStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: process::id(),
         is_supervised: facts.supervisor.is_some(),
         predecessors: facts.predecessors,
-        is_handing_over: facts.is_leaving.load(Ordering::SeqCst),
-        upgrade_refused: facts.refusal.clone(),
+        is_upgrading: facts.is_leaving.load(Ordering::SeqCst),
+        upgrade_error: facts.refusal.clone(),
         log_error: facts.log_error.clone(),
-        age_s: facts.since.elapsed().as_secs(),
+        uptime_s: facts.since.elapsed().as_secs(),
         is_reachable: unreachable.is_none(),
         unreachable,
-        operations_waiting: waiting.len() as u64,
+        operations_in_flight: waiting.len() as u64,
         operations: waiting
             .into_iter()
             .take(OPERATIONS_MAX)
@@ -293,27 +297,27 @@ fn report(runtime: &Handle, facts: &Facts) -> Report {
         memory_peak_bytes,
         memory_max_bytes: facts.dfs.options().memory_bytes,
         requests,
-        refused,
+        rejected: refused,
         failed,
         last_error: facts.counters.last_error(),
         cache: cache(facts.fs.coherence().lease_state()),
     }
 }
 
-fn cache(lease_state: LeaseState) -> Cache {
+fn cache(lease_state: LeaseState) -> CacheMode {
     match lease_state {
-        LeaseState::Off => Cache::Brief,
-        LeaseState::Leased => Cache::Leased,
-        LeaseState::Lost(None) => Cache::Brief,
-        LeaseState::Lost(Some(since)) => Cache::Lost {
+        LeaseState::Off => CacheMode::Brief,
+        LeaseState::Leased => CacheMode::Leased,
+        LeaseState::Lost(None) => CacheMode::Brief,
+        LeaseState::Lost(Some(since)) => CacheMode::Lost {
             since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
         },
     }
 }
 
-fn operation(waiting: crate::fuse::Waiting) -> Operation {
+fn operation(waiting: crate::fuse::Waiting) -> InflightOperation {
     let age_ms = u64::try_from(waiting.age.as_millis()).unwrap_or(u64::MAX);
-    Operation {
+    InflightOperation {
         name: waiting.operation.to_owned(),
         ino: waiting.ino,
         pid: waiting.pid,
@@ -321,13 +325,13 @@ fn operation(waiting: crate::fuse::Waiting) -> Operation {
     }
 }
 
-/// Asks the cluster for its root directory. Returns the error, if any. This thread measures the time itself, because
-/// the runtime may be busy.
-fn probe(runtime: &Handle, dfs: &Dfs) -> Option<String> {
+/// Checks that the cluster is reachable and returns the error, if any. The timeout runs on this
+/// thread, because the runtime may be busy.
+fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
     let (sender, answer) = mpsc::channel();
     let dfs = dfs.clone();
     let asking = runtime.spawn(async move {
-        // Fails if the time is up and nobody waits any more.
+        // Fails after the timeout.
         let _ = sender.send(
             dfs.getattr(InodeId::ROOT)
                 .await
@@ -337,7 +341,7 @@ fn probe(runtime: &Handle, dfs: &Dfs) -> Option<String> {
     });
     let answer = answer.recv_timeout(PROBE_LIMIT);
     asking.abort();
-    answer.unwrap_or_else(|_| Some(format!("no answer within {PROBE_LIMIT:?}")))
+    answer.unwrap_or_else(|_| Some(format!("no response within {PROBE_LIMIT:?}")))
 }
 
 #[cfg(test)]
@@ -351,9 +355,9 @@ mod tests {
         let old = open(true);
         let next = open(true).expect("it is mounted");
         drop(old);
-        assert!(open(false).is_none(), "it took over too late");
-        let connected = UnixStream::connect(mounts::socket(dir.path(), 7)).expect("it is there");
-        next.1.accept().expect("it belongs to the next one");
+        assert!(open(false).is_none(), "the mount no longer exists");
+        let connected = UnixStream::connect(mount_control::socket(dir.path(), 7)).expect("the socket exists");
+        next.1.accept().expect("the socket belongs to the new mount");
         drop(connected);
         drop(next);
         assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 0);

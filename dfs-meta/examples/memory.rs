@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use dfs_common::{
     ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, backup,
-    checksum::sha256, node::Health,
+    checksum::sha256, node::NodeLiveness,
 };
 use dfs_meta::fsm::{Batch, Command, CommittedChunk, Op, Reply, Settings, State};
 
@@ -272,8 +272,8 @@ fn lose_node(machine: &mut Machine) -> Result<()> {
         .context("registered above")?
         .chunk_count;
     for (from, health, what) in [
-        (Health::Alive, Health::Dead, "dies"),
-        (Health::Dead, Health::Alive, "returns"),
+        (NodeLiveness::Alive, NodeLiveness::Dead, "dies"),
+        (NodeLiveness::Dead, NodeLiveness::Alive, "returns"),
     ] {
         let started = Instant::now();
         let mut longest = Duration::ZERO;
@@ -354,11 +354,11 @@ fn snapshot(state: &State, path: &Path, files: u64) -> Result<()> {
 fn backup(machine: &Machine, path: &Path) -> Result<()> {
     let settings = Settings::default();
     let counters = machine.state.counters();
-    let head = backup::Head {
+    let head = backup::BackupHeader {
         cluster_id: ClusterId([1; 16]).to_string(),
         epoch: 1,
         created_ns: machine.now_ns,
-        made_by: "measurement".into(),
+        created_by: "measurement".into(),
         version: env!("CARGO_PKG_VERSION").into(),
         last_index: machine.applied,
         last_term: 1,

@@ -10,9 +10,9 @@ use dfs_common::{
     checksum::sha256,
     config::{LogFormat, ParseError, parse},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
-    units::{ByteSize, Span},
+    units::{ByteSize, HumanDuration},
 };
-use dfs_proto::transport::{check_address, check_own};
+use dfs_proto::transport::{check_address, check_listen_options};
 
 use crate::{
     control, fsm,
@@ -118,7 +118,7 @@ pub struct Config {
         default_value = "3s",
         value_name = "TIME"
     )]
-    pub heartbeat: Span,
+    pub heartbeat: HumanDuration,
     /// Silence after which a storage node is avoided
     #[arg(
         long,
@@ -126,7 +126,7 @@ pub struct Config {
         default_value = "10s",
         value_name = "TIME"
     )]
-    pub suspect: Span,
+    pub suspect: HumanDuration,
     /// Silence after which the copies on a storage node count as lost
     #[arg(
         long,
@@ -134,7 +134,7 @@ pub struct Config {
         default_value = "30s",
         value_name = "TIME"
     )]
-    pub dead: Span,
+    pub dead: HumanDuration,
     /// How often the metadata leader sends heartbeats to the other metadata nodes
     #[arg(
         long,
@@ -142,7 +142,7 @@ pub struct Config {
         default_value = "100ms",
         value_name = "TIME"
     )]
-    pub raft_heartbeat: Span,
+    pub raft_heartbeat: HumanDuration,
     /// Shortest silence of the leader after which another node stands for election
     #[arg(
         long,
@@ -150,7 +150,7 @@ pub struct Config {
         default_value = "400ms",
         value_name = "TIME"
     )]
-    pub election_min: Span,
+    pub election_min: HumanDuration,
     /// Longest silence of the leader after which another node stands for election
     #[arg(
         long,
@@ -158,7 +158,7 @@ pub struct Config {
         default_value = "800ms",
         value_name = "TIME"
     )]
-    pub election_max: Span,
+    pub election_max: HumanDuration,
     /// Least number of log entries between two snapshots; from a million files on there are more
     #[arg(long, env = "DFS_META_SNAPSHOT_THRESHOLD", default_value_t = 8192, value_name = "N",
           value_parser = clap::value_parser!(u64).range(100..))]
@@ -182,7 +182,7 @@ pub struct Config {
         default_value = "60s",
         value_name = "TIME"
     )]
-    pub session_lease: Span,
+    pub session_lease: HumanDuration,
     /// Minimum time before the space of replaced or removed content is freed; longer while a client has it open
     #[arg(
         long,
@@ -190,7 +190,7 @@ pub struct Config {
         default_value = "60s",
         value_name = "TIME"
     )]
-    pub gc_grace: Span,
+    pub gc_grace: HumanDuration,
     /// How long removed and replaced content can be restored; 0 keeps nothing. Used when the cluster is formed; `dfsctl
     /// trash retention` changes it later
     #[arg(
@@ -199,7 +199,7 @@ pub struct Config {
         default_value = "24h",
         value_name = "TIME"
     )]
-    pub trash_retention: Span,
+    pub trash_retention: HumanDuration,
     /// How long storage nodes must have been stable before a surplus copy is deleted
     #[arg(
         long,
@@ -207,7 +207,7 @@ pub struct Config {
         default_value = "60s",
         value_name = "TIME"
     )]
-    pub trim_grace: Span,
+    pub trim_grace: HumanDuration,
     /// How long a chunk that belongs to no file is kept in case its writer still publishes it; at least twice
     /// --session-lease
     #[arg(
@@ -216,7 +216,7 @@ pub struct Config {
         default_value = "10m",
         value_name = "TIME"
     )]
-    pub unknown_grace: Span,
+    pub unknown_grace: HumanDuration,
     /// Delay after a leader change before full inventories are requested; the requests are spread over the same length
     /// of time again
     #[arg(
@@ -225,7 +225,7 @@ pub struct Config {
         default_value = "2m",
         value_name = "TIME"
     )]
-    pub inventory_delay: Span,
+    pub inventory_delay: HumanDuration,
     /// Threads for network and protocol; raise this only if one thread cannot keep up
     #[arg(long, env = "DFS_META_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
@@ -279,7 +279,7 @@ impl Config {
 
     /// Settings of the consensus group.
     #[must_use]
-    pub fn raft(&self) -> raft::Settings {
+    pub fn raft(&self) -> raft::RaftSettings {
         let member = |name: &str, address: String| Member {
             raft_id: raft_id(name),
             name: name.to_owned(),
@@ -294,19 +294,19 @@ impl Config {
         if peers.is_empty() {
             peers.push(me.clone());
         }
-        raft::Settings {
+        raft::RaftSettings {
             me,
             peers,
             join: self.join.clone(),
             data_dir: self.data_dir.clone(),
-            heartbeat: self.raft_heartbeat.0,
-            election_min: self.election_min.0,
-            election_max: self.election_max.0,
+            heartbeat_interval: self.raft_heartbeat.0,
+            election_timeout_min: self.election_min.0,
+            election_timeout_max: self.election_max.0,
             snapshot_threshold: self.snapshot_threshold,
-            log_keep: self.log_keep,
-            log_file_bytes: self.log_file_size.0,
+            log_retain_entries: self.log_keep,
+            log_segment_bytes: self.log_file_size.0,
             log_bytes_max: raft::LOG_BYTES_MAX,
-            rules: fsm::RULES,
+            feature_version_max: fsm::RULES,
             trash_retention: self.trash_retention.0,
             cluster: fsm::Settings {
                 chunk_size: u32::try_from(self.chunk_size.0).unwrap_or(CHUNK_SIZE_MAX),
@@ -318,23 +318,23 @@ impl Config {
 
     /// Settings of the control loops.
     #[must_use]
-    pub fn control(&self) -> control::Settings {
-        let settings = control::Settings {
+    pub fn control(&self) -> control::LeaderSettings {
+        let settings = control::LeaderSettings {
             heartbeat: self.heartbeat.0,
             suspect: self.suspect.0,
             dead: self.dead.0,
             gc_grace: self.gc_grace.0,
             trim_grace: self.trim_grace.0,
-            unknown_grace: self.unknown_grace.0,
-            inventory_delay: self.inventory_delay.0,
-            ..control::Settings::default()
+            orphan_grace: self.unknown_grace.0,
+            full_report_delay: self.inventory_delay.0,
+            ..control::LeaderSettings::default()
         };
         settings.with_session_lease(self.session_lease.0)
     }
 
     fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|error| format!("--name: {error}"))?;
-        check_own(self.listen, self.advertise.as_deref())?;
+        check_listen_options(self.listen, self.advertise.as_deref())?;
         self.check_peers()?;
         for address in &self.join {
             check_address(address).map_err(|error| format!("--join: {error}"))?;
@@ -467,7 +467,7 @@ mod tests {
         );
         assert_eq!(settings.cluster, fsm::Settings::default());
         assert_eq!(
-            raft::Settings::lease(settings.vote_silence()),
+            raft::RaftSettings::read_lease(settings.leader_lease()),
             Duration::from_millis(300)
         );
     }

@@ -2,9 +2,9 @@
 //!
 //! Each planner is pure and knows neither clock nor network. This module holds their state, feeds them, and proposes
 //! what they decide. All state here is *soft*: it belongs to one leadership, and the next leader builds it anew. Losing
-//! it costs time, never data. What must survive goes through [`raft::Handle::propose`].
+//! it costs time, never data. What must survive goes through [`raft::RaftHandle::propose`].
 //!
-//! Lock order: the soft state before the replicated state. [`raft::Handle::peek`] may be called while the soft state is
+//! Lock order: the soft state before the replicated state. [`raft::RaftHandle::read_local`] may be called while the soft state is
 //! locked; the soft state must not be locked inside a read. No lock is held across an `await`.
 
 mod arriving;
@@ -42,15 +42,15 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, layout::Replicas, lock::Lock,
-    node::Health,
+    node::NodeLiveness,
 };
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-pub use rebalances::Balance;
+pub use rebalances::RebalanceStatus;
 pub use runner::run;
-pub use settings::{RepairSettings, Settings};
+pub use settings::{RepairSettings, LeaderSettings};
 use soft::Soft;
 
 use crate::{
@@ -65,9 +65,9 @@ pub struct Handle {
 }
 
 struct Inner {
-    raft: raft::Handle,
+    raft: raft::RaftHandle,
     leadership: watch::Receiver<raft::Leadership>,
-    settings: Settings,
+    settings: LeaderSettings,
     /// `None` while this node does not lead.
     soft: Mutex<Option<Soft>>,
     /// A repair job ended: there may be room for the next.
@@ -82,20 +82,20 @@ struct Inner {
 
 /// Space that no file uses but that is not free yet, as far as only the leader knows about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct ReclaimableSpace {
     /// Garbage that clients still have open.
-    pub pinned: garbage::Pinned,
+    pub pinned: garbage::PinnedGarbage,
     /// A session that has the oldest pinned version open.
     pub holder: Option<SessionId>,
     /// Copies that no version lists.
-    pub unknown: u64,
+    pub orphans: u64,
     /// Versions removed from the trash early because space was short.
-    pub given_up: u64,
+    pub trash_evicted: u64,
 }
 
 /// Figures of a storage node that the replicated state does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeFigures {
+pub struct NodeStats {
     /// Bytes it may hold.
     pub capacity_bytes: u64,
     /// Bytes it holds.
@@ -103,9 +103,9 @@ pub struct NodeFigures {
     /// Chunks it holds.
     pub chunk_count: u64,
     /// Time since the node was last heard from.
-    pub silent: Duration,
+    pub last_seen: Duration,
     /// Whether it has lost a disk, and the record may still list chunks that were on it.
-    pub counts_losses: bool,
+    pub rescan_pending: bool,
 }
 
 /// The space of a removed file is free after this time, unless a client has the file open.
@@ -113,13 +113,13 @@ const FREEING_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Bytes of copies that the next rounds can free.
 #[derive(Clone, Copy, Debug)]
-struct Freeable {
+struct FreeableSpace {
     trash: u64,
     /// Copies of recently removed content. Clients may still have some of it open.
     garbage: u64,
 }
 
-impl Freeable {
+impl FreeableSpace {
     fn of(state: &State, now_ns: i64) -> Self {
         if state.restored().is_some() {
             return Self {
@@ -148,8 +148,8 @@ fn is_room(settings: fsm::Settings, copy_bytes: u64) -> bool {
 }
 
 /// The placement rules that apply to every new chunk.
-fn rules(settings: fsm::Settings, tunables: &Settings) -> placement::Rules<'static> {
-    placement::Rules {
+fn rules(settings: fsm::Settings, tunables: &LeaderSettings) -> placement::PlacementRules<'static> {
+    placement::PlacementRules {
         replication: settings.replication as usize,
         write_quorum: settings.write_quorum as usize,
         chunk_bytes: u64::from(settings.chunk_size),
@@ -162,7 +162,7 @@ fn rules(settings: fsm::Settings, tunables: &Settings) -> placement::Rules<'stat
 impl Handle {
     /// The control loops of this node. They are idle until [`run`] is started and this node leads.
     #[must_use]
-    pub fn new(raft: raft::Handle, settings: Settings) -> Self {
+    pub fn new(raft: raft::RaftHandle, settings: LeaderSettings) -> Self {
         let leadership = raft.leadership();
         let finished = Notify::new();
         let planned = Notify::new();
@@ -185,7 +185,7 @@ impl Handle {
 
     /// The settings of the control loops.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &LeaderSettings {
         &self.inner.settings
     }
 
@@ -198,7 +198,7 @@ impl Handle {
     /// Chooses the storage nodes for `count` new chunks of a session. Returns them with their write quorum.
     ///
     /// # Errors
-    /// `SessionExpired`, `NotEnoughNodes`, `NoSpace`, or an error of [`raft::Handle::read`].
+    /// `SessionExpired`, `NotEnoughNodes`, `NoSpace`, or an error of [`raft::RaftHandle::read_linearizable`].
     pub async fn allocate(
         &self,
         session: SessionId,
@@ -210,11 +210,11 @@ impl Handle {
         let (settings, freeable, nodes) = self
             .inner
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 state.session(session)?;
                 Some((
                     state.settings(),
-                    Freeable::of(state, now_ns),
+                    FreeableSpace::of(state, now_ns),
                     state.nodes().cloned().collect::<Vec<Node>>(),
                 ))
             })
@@ -226,10 +226,10 @@ impl Handle {
                 .iter()
                 .filter(|id| nodes.iter().any(|n| n.id == **id))
                 .for_each(|id| {
-                    soft.detector.accuse(*id, detector::Accuser::Client, now);
+                    soft.detector.report_failure(*id, detector::FailureReporter::Client, now);
                 });
             let mut candidates = soft.candidates(&nodes, tunables.placement_valid, now);
-            let rules = placement::Rules {
+            let rules = placement::PlacementRules {
                 avoid,
                 local_host,
                 ..rules(settings, tunables)
@@ -252,11 +252,11 @@ impl Handle {
         let (settings, freeable) = self
             .inner
             .raft
-            .peek(|state| (state.settings(), Freeable::of(state, now_ns)));
+            .read_local(|state| (state.settings(), FreeableSpace::of(state, now_ns)));
         let tunables = self.settings();
         self.lead(|soft, now| {
             let candidates = soft.candidates(nodes, tunables.placement_valid, now);
-            let refused = placement::has_room(&candidates, rules(settings, tunables)).err()?;
+            let refused = placement::has_space(&candidates, rules(settings, tunables)).err()?;
             let refused = soft.wait_for_space(refused, settings, freeable, now);
             (refused.code == ErrorCode::NoSpace).then_some(refused.message)
         })
@@ -275,7 +275,7 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn session_reopened(&self, session: SessionId) -> Result<(), RpcError> {
-        self.lead(|soft, now| soft.sessions.reopened(session, now))
+        self.lead(|soft, now| soft.sessions.resumed(session, now))
     }
 
     /// A session was closed by its client.
@@ -297,11 +297,11 @@ impl Handle {
     /// # Errors
     /// This node does not lead any more.
     pub fn is_sighted(&self, chunk: ChunkId) -> Result<bool, RpcError> {
-        let is_alive = |node: &&Node| node.health == Health::Alive;
+        let is_alive = |node: &&Node| node.health == NodeLiveness::Alive;
         let alive: Vec<NodeId> = self
             .inner
             .raft
-            .peek(|state| state.nodes().filter(is_alive).map(|node| node.id).collect());
+            .read_local(|state| state.nodes().filter(is_alive).map(|node| node.id).collect());
         self.lead(|soft, _| alive.iter().any(|node| soft.unknown.contains(*node, chunk)))
     }
 
@@ -318,7 +318,7 @@ impl Handle {
     /// # Errors
     /// This node does not lead any more.
     pub fn writer_published(&self, file: FileId) -> Result<(), RpcError> {
-        self.lead(|soft, now| soft.unknown.published(file, now))
+        self.lead(|soft, now| soft.unknown.committed(file, now))
     }
 
     /// Notes copies left behind by pending versions that have ended, which no version lists. They are looked up again
@@ -327,7 +327,7 @@ impl Handle {
         let noted = self.lead(|soft, now| {
             copies
                 .iter()
-                .for_each(|(node, chunk, file)| soft.unknown.note(*node, *chunk, *file, now));
+                .for_each(|(node, chunk, file)| soft.unknown.insert(*node, *chunk, *file, now));
         });
         if let Err(error) = noted {
             tracing::debug!(%error, "copies that were left behind are found by the inventories");
@@ -338,23 +338,23 @@ impl Handle {
     /// over only from the first full renewal under this leader, because it has granted and released all others itself.
     ///
     /// # Errors
-    /// `SessionExpired`, `TooLarge`, or an error of [`raft::Handle::read`].
+    /// `SessionExpired`, `TooLarge`, or an error of [`raft::RaftHandle::read_linearizable`].
     pub async fn renew(
         &self,
         session: SessionId,
-        renewal: sessions::Renewal,
+        renewal: sessions::PinReport,
         held: Vec<(InodeId, Lock)>,
     ) -> Result<bool, RpcError> {
         if !self
             .inner
             .raft
-            .read(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.session(session).is_some())
             .await?
         {
             return Err(session_expired(session));
         }
         let (need_full, refused) = self.lead(|soft, now| {
-            let is_first = renewal.full && !soft.sessions.is_heard(session);
+            let is_first = renewal.full && !soft.sessions.has_full_pins(session);
             let need_full = soft.sessions.renew(session, renewal, now)?;
             Ok::<_, RpcError>((
                 need_full,
@@ -366,7 +366,7 @@ impl Handle {
             ))
         })??;
         for (ino, lock) in refused {
-            tracing::warn!(%session, %ino, pid = lock.pid, "a client claims a lock that somebody else has");
+            tracing::warn!(%session, %ino, pid = lock.pid, "cannot restore a client's lock: another session holds it");
         }
         Ok(need_full)
     }
@@ -375,7 +375,7 @@ impl Handle {
     ///
     /// # Errors
     /// `SessionExpired`; `Overloaded` if there are too many locks, or while the locks of other clients are not known
-    /// yet; or an error of [`raft::Handle::read`].
+    /// yet; or an error of [`raft::RaftHandle::read_linearizable`].
     pub async fn take_lock(
         &self,
         ino: InodeId,
@@ -426,11 +426,11 @@ impl Handle {
     /// Releases what the owner of `lock` holds in its range.
     ///
     /// # Errors
-    /// The errors of [`raft::Handle::read`].
+    /// The errors of [`raft::RaftHandle::read_linearizable`].
     pub async fn give_up_lock(&self, ino: InodeId, lock: Lock) -> Result<(), RpcError> {
-        self.inner.raft.read(|_| ()).await?;
+        self.inner.raft.read_linearizable(|_| ()).await?;
         self.lead(|soft, _| {
-            let is_heard = soft.sessions.is_heard(lock.owner.session);
+            let is_heard = soft.sessions.has_full_pins(lock.owner.session);
             soft.locks.give_up(ino, lock, is_heard);
         })?;
         self.inner.unlocked.of(ino);
@@ -446,7 +446,7 @@ impl Handle {
         if !self
             .inner
             .raft
-            .read(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.session(session).is_some())
             .await?
         {
             return Err(session_expired(session));
@@ -455,16 +455,17 @@ impl Handle {
             if !soft.locks.is_complete {
                 let all_heard = |state: &State| {
                     soft.sessions
-                        .all_heard(state.sessions().map(|session| session.id))
+                        .all_pins_known(state.sessions().map(|session| session.id))
                 };
-                soft.locks.is_complete = self.inner.raft.peek(all_heard);
+                soft.locks.is_complete = self.inner.raft.read_local(all_heard);
             }
             if soft.locks.is_complete {
                 f(soft)
             } else {
                 Err(RpcError::new(
                     ErrorCode::Overloaded,
-                    "some clients have not told the new leader their locks yet",
+                    "cannot grant locks yet: some clients have not reported their locks to \
+                     the new leader",
                 ))
             }
         })?
@@ -474,7 +475,7 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn figures(&self, nodes: &[Node]) -> Result<Vec<NodeFigures>, RpcError> {
+    pub fn figures(&self, nodes: &[Node]) -> Result<Vec<NodeStats>, RpcError> {
         self.lead(|soft, now| nodes.iter().map(|node| soft.figures(node, now)).collect())
     }
 
@@ -482,15 +483,15 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn held(&self) -> Result<Held, RpcError> {
-        self.lead(|soft, _| Held {
+    pub fn held(&self) -> Result<ReclaimableSpace, RpcError> {
+        self.lead(|soft, _| ReclaimableSpace {
             pinned: soft.pinned,
             holder: soft
                 .pinned
                 .oldest
-                .and_then(|(_, file)| soft.sessions.holders(file).first().copied()),
-            unknown: soft.unknown.len() as u64,
-            given_up: soft.given_up,
+                .and_then(|(_, file)| soft.sessions.readers(file).first().copied()),
+            orphans: soft.unknown.len() as u64,
+            trash_evicted: soft.given_up,
         })
     }
 
@@ -499,7 +500,7 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn unknown_chunks(&self) -> Result<u64, RpcError> {
-        self.lead(|soft, _| soft.unknown.len() as u64 + soft.unknown.dropped())
+        self.lead(|soft, _| soft.unknown.len() as u64 + soft.unknown.overflow())
     }
 
     /// The sessions that have each of `files` open.
@@ -513,7 +514,7 @@ impl Handle {
                 .iter()
                 .flat_map(|file| {
                     sessions
-                        .holders(*file)
+                        .readers(*file)
                         .into_iter()
                         .map(|holder| (*file, holder))
                 })
@@ -559,39 +560,39 @@ impl Handle {
     /// Updates the replicated health of a node to what the failure detector says.
     async fn judge(&self, node: NodeId) -> Result<(), RpcError> {
         let now_ns = self.inner.raft.now_ns();
-        let agreed = self.inner.raft.peek(|state| {
+        let agreed = self.inner.raft.read_local(|state| {
             let node = state.node(node).filter(|node| node.is_member())?;
             Some((node.health, node.is_excused(now_ns)))
         });
         let Some((from, excused)) = agreed else {
             return Ok(());
         };
-        let Some(health) = self.lead(|soft, now| soft.detector.judge(node, from, excused, now))?
+        let Some(health) = self.lead(|soft, now| soft.detector.evaluate(node, from, excused, now))?
         else {
             return Ok(());
         };
-        let silent = self.lead(|soft, now| soft.detector.silence(node, now))?;
+        let silent = self.lead(|soft, now| soft.detector.last_seen(node, now))?;
         match self
             .apply(Command::SetNodeHealth { node, health, from })
             .await
         {
             Ok(_) => {}
             // An administrator or a concurrent heartbeat was faster.
-            Err(error) if error.code == ErrorCode::Stale => return Ok(()),
+            Err(error) if error.code == ErrorCode::NodeStateConflict => return Ok(()),
             Err(error) => return Err(error),
         }
         match health {
-            Health::Dead => {
-                tracing::warn!(%node, %from, ?silent, "storage node is dead: replacing its copies")
+            NodeLiveness::Dead => {
+                tracing::warn!(%node, %from, ?silent, "storage node is dead: re-replicating its chunks")
             }
-            Health::Alive | Health::Suspect => {
+            NodeLiveness::Alive | NodeLiveness::Suspect => {
                 tracing::info!(%node, %from, to = %health, ?silent, "storage node changed state");
             }
         }
-        if health == Health::Alive {
+        if health == NodeLiveness::Alive {
             self.lead(|soft, now| {
                 self.note_return(soft, node, now);
-                if from == Health::Dead {
+                if from == NodeLiveness::Dead {
                     soft.inventories.restart(node, now);
                 }
             })?;

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
-use dfs_common::{config::LogFormat, crash, limits};
+use dfs_common::{config::LogFormat, failpoint, rlimit};
 use dfs_meta::{config::Config, offline, server::Server};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -14,14 +14,14 @@ const QUIET_LIBRARIES: [&str; 2] = ["openraft", "h2"];
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
-    let armed = match crash::arm() {
+    let armed = match failpoint::arm() {
         Ok(armed) => armed,
         Err(error) => {
             eprintln!("dfs-meta: {error}");
             return ExitCode::from(2);
         }
     };
-    if offline::is_asked(&args) {
+    if offline::is_offline_command(&args) {
         if let Some(armed) = armed {
             eprintln!("warning: {armed}");
         }
@@ -52,12 +52,12 @@ fn format_chain(error: &anyhow::Error) -> String {
         })
 }
 
-fn run(config: &Config, armed: Option<crash::Armed>) -> anyhow::Result<()> {
+fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
     start_log(config)?;
     if let Some(armed) = armed {
         tracing::warn!("{armed}");
     }
-    if let Err(error) = limits::allow_open_files() {
+    if let Err(error) = rlimit::raise_open_file_limit() {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
     let runtime = dfs_proto::runtime::builder(config.worker_threads)

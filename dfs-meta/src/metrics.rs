@@ -2,7 +2,7 @@
 //! longer the more files there are.
 
 use dfs_proto::{
-    metrics::{Registry, Sheet, figures},
+    metrics::{Registry, MetricWriter, register_collector},
     status::RpcError,
 };
 
@@ -16,13 +16,13 @@ use crate::{
 const LIVE_COPIES: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
 /// Adds the figures of this node to `registry`.
-pub(crate) fn register(registry: &mut Registry, raft: raft::Handle, control: control::Handle) {
-    figures(registry, move |sheet| {
+pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control: control::Handle) {
+    register_collector(registry, move |sheet| {
         own(sheet, &raft);
         if !raft.leadership().borrow().is_leader {
             return;
         }
-        let (counters, nodes) = raft.peek(|state| {
+        let (counters, nodes) = raft.read_local(|state| {
             let nodes: Vec<Node> = state
                 .nodes()
                 .filter(|node| node.is_member())
@@ -41,7 +41,7 @@ pub(crate) fn register(registry: &mut Registry, raft: raft::Handle, control: con
 }
 
 /// Every metadata node has these.
-fn own(sheet: &mut Sheet<'_>, raft: &raft::Handle) {
+fn own(sheet: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     let status = raft.status();
     // A leader without a majority keeps its role, and takes itself for the leader, but does not serve.
     let is_leader = raft.leadership().borrow().is_leader;
@@ -104,7 +104,7 @@ fn own(sheet: &mut Sheet<'_>, raft: &raft::Handle) {
     }
 }
 
-fn members(sheet: &mut Sheet<'_>, raft: &raft::Handle) {
+fn members(sheet: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     let members = raft.members();
     let label = |member: &raft::MemberStatus| [("member", member.member.name.clone())];
     sheet.gauges(
@@ -121,7 +121,7 @@ fn members(sheet: &mut Sheet<'_>, raft: &raft::Handle) {
     );
 }
 
-fn stored(sheet: &mut Sheet<'_>, counters: &Counters) {
+fn stored(sheet: &mut MetricWriter<'_>, counters: &Counters) {
     sheet.gauges(
         "dfs_chunks",
         "Chunks of files, by number of live copies",
@@ -174,7 +174,7 @@ fn stored(sheet: &mut Sheet<'_>, counters: &Counters) {
 }
 
 fn storage(
-    sheet: &mut Sheet<'_>,
+    sheet: &mut MetricWriter<'_>,
     control: &control::Handle,
     nodes: &[Node],
 ) -> Result<(), RpcError> {
@@ -193,7 +193,7 @@ fn storage(
     sheet.gauges(
         "dfs_node_silent_seconds",
         "Time since the last heartbeat of the storage node",
-        each().map(|(node, figures)| (label(node), figures.silent.as_secs_f64())),
+        each().map(|(node, figures)| (label(node), figures.last_seen.as_secs_f64())),
     );
     sheet.gauges(
         "dfs_node_used_bytes",
@@ -209,7 +209,7 @@ fn storage(
 }
 
 fn repair(
-    sheet: &mut Sheet<'_>,
+    sheet: &mut MetricWriter<'_>,
     control: &control::Handle,
     counters: &Counters,
 ) -> Result<(), RpcError> {
@@ -217,7 +217,7 @@ fn repair(
     sheet.gauge(
         "dfs_repair_lacking_copies",
         "Missing copies that can be made from a live one",
-        figures.lacking,
+        figures.missing,
     );
     sheet.gauge(
         "dfs_repair_active_copies",
@@ -227,9 +227,9 @@ fn repair(
     sheet.gauge(
         "dfs_repair_no_room",
         "1 if no storage node has room for a missing copy",
-        u64::from(figures.no_room),
+        u64::from(figures.out_of_space),
     );
-    let (copies, bytes) = figures.made;
+    let (copies, bytes) = figures.completed;
     sheet.counter(
         "dfs_repair_copies",
         "Copies made since this node leads",

@@ -1,6 +1,8 @@
-//! `dfs-meta restore` and `dfs-meta rescue`: what is done to a data directory while no node runs on it.
+//! `dfs-meta restore` and `dfs-meta rescue`: offline operations on the data directory of a stopped
+//! node.
 //!
-//! They belong to `dfs-meta` and not to `dfsctl`, because they make its files; `dfsctl meta restore` only calls them.
+//! They are part of `dfs-meta` because they write its on-disk format; `dfsctl meta restore` only
+//! invokes them.
 
 use std::{
     io::{IsTerminal, Write},
@@ -10,26 +12,26 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
-use dfs_common::backup::Head;
+use dfs_common::backup::BackupHeader;
 use dfs_proto::transport::check_address;
 use tokio::runtime::Runtime;
 
 use crate::{
     config::{check_name, raft_id},
-    raft::{Member, Remains, remains, rescue, restore},
+    raft::{Member, RescueReport, inspect, rescue, restore},
 };
 
 /// Restore or rescue the data directory of a metadata node that is not running
 #[derive(Debug, Parser)]
 #[command(name = "dfs-meta", version)]
 pub struct Offline {
-    /// What to do.
+    /// The operation to run.
     #[command(subcommand)]
-    verb: Verb,
+    command: OfflineCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum OfflineCommand {
     /// Create the data directory of a first metadata node from a backup; the cluster keeps its id
     Restore {
         /// Backup file written by `dfsctl meta backup`
@@ -44,14 +46,15 @@ enum Verb {
         /// Address at which others will reach the node
         #[arg(long, value_name = "HOST:PORT")]
         advertise: String,
-        /// Give the cluster a higher epoch than N, which a storage node names if it has seen one from a wrong clock
-        #[arg(long, value_name = "N", value_parser = epochs())]
+        /// Use a cluster epoch greater than N; needed if a storage node reports an epoch that came
+        /// from a wrong clock
+        #[arg(long, value_name = "N", value_parser = epoch_parser())]
         epoch_above: Option<u64>,
         /// Print JSON: `{data_dir, epoch, backup: {..}}`
         #[arg(long)]
         json: bool,
     },
-    /// Make a surviving metadata node the only member, when the majority is lost for good
+    /// Make a surviving metadata node the only member after the quorum is permanently lost
     Rescue {
         /// Data directory of the surviving node, which must be stopped
         #[arg(long, value_name = "DIR")]
@@ -59,41 +62,43 @@ enum Verb {
         /// Address at which others will reach the node [default: as before]
         #[arg(long, value_name = "HOST:PORT")]
         advertise: Option<String>,
-        /// Proceed without asking; INDEX is the last log index that the command prints without this option
+        /// Do not prompt; INDEX is the last log index, which the command prints when run without
+        /// this option
         #[arg(long, value_name = "INDEX")]
         confirm: Option<u64>,
-        /// Give the cluster a higher epoch than N, which a storage node names if it has seen one from a wrong clock
-        #[arg(long, value_name = "N", value_parser = epochs())]
+        /// Use a cluster epoch greater than N; needed if a storage node reports an epoch that came
+        /// from a wrong clock
+        #[arg(long, value_name = "N", value_parser = epoch_parser())]
         epoch_above: Option<u64>,
     },
 }
 
 /// Data directories store the epoch as a signed number.
-fn epochs() -> clap::builder::RangedU64ValueParser {
+fn epoch_parser() -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(..1 << 62)
 }
 
-/// Whether the arguments (with the program's name) are for this module.
+/// Returns whether `args` (including the program name) select an offline command.
 #[must_use]
-pub fn is_asked(args: &[std::ffi::OsString]) -> bool {
+pub fn is_offline_command(args: &[std::ffi::OsString]) -> bool {
     args.get(1)
-        .is_some_and(|verb| verb == "restore" || verb == "rescue")
+        .is_some_and(|command| command == "restore" || command == "rescue")
 }
 
-/// Runs `restore` or `rescue` to its end. `args` starts with the name of the program. Help and mistakes in the
-/// arguments end the process.
+/// Runs `restore` or `rescue`. `args` starts with the program name. `--help` and usage errors exit
+/// the process.
 ///
 /// # Errors
-/// The name or address is malformed, the backup or the data directory cannot be used, or a rescue was not confirmed.
-/// The message is for the administrator.
+/// The name or address is malformed, the backup or the data directory is unusable, or a rescue was
+/// not confirmed.
 pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
     let offline = Offline::parse_from(args);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    match offline.verb {
-        Verb::Restore {
+    match offline.command {
+        OfflineCommand::Restore {
             from,
             data_dir,
             name,
@@ -112,7 +117,7 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
             print_restored(restored, &data_dir, &me, json);
             Ok(())
         }
-        Verb::Rescue {
+        OfflineCommand::Rescue {
             data_dir,
             advertise,
             confirm,
@@ -132,7 +137,7 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
     }
 }
 
-fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json: bool) {
+fn print_restored((head, epoch): (BackupHeader, u64), data_dir: &Path, me: &Member, json: bool) {
     if json {
         let document = serde_json::json!({ "data_dir": data_dir.display().to_string(), "epoch": epoch, "backup": head });
         println!("{document}");
@@ -144,7 +149,7 @@ fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json
         data_dir.display()
     );
     println!(
-        "  the tree is as of {} ({} ago)",
+        "  the namespace is as of {} ({} ago)",
         utc(head.created_ns),
         ago(head.created_ns)
     );
@@ -154,17 +159,19 @@ fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json
     );
     if head.pending > 0 {
         println!(
-            "  {} files were being written at that time; they are not in it",
+            "  {} files were being written at that time and are not included",
             head.pending
         );
     }
     println!(
-        "lost: every change of the tree since then. Content that was removed since may be missing; `dfsctl status` tells."
+        "lost: all namespace changes since then. The data of files deleted since then may be \
+         missing; check `dfsctl status`."
     );
     println!(
-        "kept: chunks that were written since then stay on the storage nodes until `dfsctl meta restore-finish`."
+        "kept: chunks written since then stay on the storage nodes until `dfsctl meta \
+         restore-finish`."
     );
-    println!("next: see that no metadata node of the former cluster runs, then");
+    println!("next: make sure that no metadata node of the old cluster is running, then run");
     println!(
         "  dfs-meta --name {} --listen 0.0.0.0:PORT --advertise {} --data-dir {} ...",
         me.name,
@@ -172,7 +179,7 @@ fn print_restored((head, epoch): (Head, u64), data_dir: &Path, me: &Member, json
         data_dir.display()
     );
     println!(
-        "  the storage nodes find it by their --meta; add more metadata nodes with `dfsctl meta add`"
+        "  storage nodes find it through their --meta option; add more metadata nodes with `dfsctl meta add`"
     );
 }
 
@@ -183,14 +190,14 @@ fn run_rescue(
     confirm: Option<u64>,
     epoch_above: Option<u64>,
 ) -> anyhow::Result<()> {
-    let found = runtime.block_on(remains(data_dir))?;
-    print_remains(&found);
+    let found = runtime.block_on(inspect(data_dir))?;
+    print_rescue_report(&found);
     check_confirmation(&found, confirm)?;
     let epoch = runtime.block_on(rescue(data_dir, advertise, epoch_above))?;
     let me = &found.me;
     let address = advertise.unwrap_or(&me.address);
     println!(
-        "{} is the only metadata node now, epoch {epoch}. Next:",
+        "{} is now the only metadata node, epoch {epoch}. Next steps:",
         me.name
     );
     println!(
@@ -201,12 +208,12 @@ fn run_rescue(
     println!(
         "  empty the directories of the other metadata nodes, start them with --join {address}, and `dfsctl meta add` each"
     );
-    println!("  chunks that the tree does not know are kept until `dfsctl meta restore-finish`");
+    println!("  orphan chunks are kept until `dfsctl meta restore-finish`");
     Ok(())
 }
 
-/// What is left on the surviving node, and what a rescue may lose.
-fn print_remains(found: &Remains) {
+/// Prints the state of the surviving node and what a rescue may lose.
+fn print_rescue_report(found: &RescueReport) {
     let others: Vec<_> = found
         .voters
         .iter()
@@ -230,17 +237,17 @@ fn print_remains(found: &Remains) {
         found.last_index, found.last_term
     );
     println!(
-        "  of these, {} are known to be agreed on; the rest is kept too",
+        "  entries up to {} are known to be committed; later entries are kept too",
         found.committed_index
     );
     for damage in &found.damage {
         println!("  damaged: {damage}");
     }
     if let Some((first, last)) = found.lost {
-        println!("  lost by this: the changes in entries {first} to {last}, which it once had");
+        println!("  lost to this damage: entries {first} to {last}");
     }
     println!(
-        "  its last change is of {} ({} ago)",
+        "  its last change was at {} ({} ago)",
         utc(found.last_ns),
         ago(found.last_ns)
     );
@@ -250,41 +257,44 @@ fn print_remains(found: &Remains) {
     );
     if !found.complete {
         println!(
-            "  it was still being filled: it may lack entries that it had acknowledged before"
+            "  it was still catching up, so it may lack entries that it acknowledged earlier"
         );
     }
     println!(
-        "what may be lost: every change that the other nodes agreed on after entry {}, without this one:",
+        "what may be lost: all changes that the other nodes committed after entry {}, that \
+         is,",
         found.last_index
     );
     println!(
-        "files made, replaced, renamed or removed after {}.",
+        "files created, replaced, renamed or deleted after {}.",
         utc(found.last_ns)
     );
     println!(
-        "If one of the others can be brought back with its data, do that instead: nothing is lost then."
+        "If another node can be brought back with its data, do that instead: it loses \
+         nothing."
     );
 }
 
-/// The index proves that a person has read what [`print_remains`] printed. It is asked for unless `confirm` gives it.
-fn check_confirmation(found: &Remains, confirm: Option<u64>) -> anyhow::Result<()> {
+/// Requires the last log index as proof that the operator has read the output of
+/// [`print_rescue_report`]. Prompts for it unless `confirm` is set.
+fn check_confirmation(found: &RescueReport, confirm: Option<u64>) -> anyhow::Result<()> {
     let typed = match confirm {
         Some(index) => index,
         None => {
             ensure!(
                 std::io::stdin().is_terminal(),
-                "nothing was changed: run it with --confirm {} to go on",
+                "nothing was changed: run again with --confirm {} to proceed",
                 found.last_index
             );
-            print!("type the index of the last entry to go on: ");
-            std::io::stdout().flush().context("standard output")?;
+            print!("type the index of the last entry to proceed: ");
+            std::io::stdout().flush().context("cannot write to standard output")?;
             let mut line = String::new();
             std::io::stdin()
                 .read_line(&mut line)
-                .context("standard input")?;
+                .context("cannot read from standard input")?;
             line.trim()
                 .parse()
-                .context("nothing was changed: that is no index")?
+                .context("nothing was changed: the input is not a log index")?
         }
     };
     if typed != found.last_index {
@@ -295,7 +305,7 @@ fn check_confirmation(found: &Remains, confirm: Option<u64>) -> anyhow::Result<(
 
 /// A time as `2026-01-31 12:34:56 UTC`.
 fn utc(unix_ns: i64) -> String {
-    format!("{} UTC", dfs_common::units::utc(unix_ns))
+    format!("{} UTC", dfs_common::units::format_utc(unix_ns))
 }
 
 fn ago(unix_ns: i64) -> String {

@@ -1,4 +1,4 @@
-//! The consensus group: one openraft node, its network, its state machine, and the [`Handle`] that the rest of the
+//! The consensus group: one openraft node, its network, its state machine, and the [`RaftHandle`] that the rest of the
 //! process uses.
 //!
 //! ```text
@@ -11,14 +11,14 @@
 //! Only this module and `store` use openraft. No code in this module interprets commands, except for those that give a
 //! cluster its id and its rules.
 
-mod anew;
+mod recovery;
 mod bootstrap;
-mod changes;
+mod change_feed;
 mod clock;
 mod core;
 mod data_dir;
 mod handle;
-mod handover;
+mod leader_transfer;
 mod identity;
 mod lease;
 mod members;
@@ -27,24 +27,24 @@ mod node;
 mod peers;
 mod prevote;
 mod proposer;
-mod rules;
+mod feature_version;
 mod service;
 mod settings;
 pub(crate) mod state_machine;
-mod transfer;
+mod snapshot_transfer;
 pub(crate) mod types;
-mod watcher;
+mod leadership;
 
 #[cfg(test)]
 mod tests;
 
-pub use anew::{AnewError, Remains, remains, rescue, restore};
-pub use changes::{News, Position};
+pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
+pub use change_feed::{ChangeBatch, FeedPosition};
 pub use data_dir::DataDirError;
-pub use handle::{Handle, Leadership, Member, MemberStatus, Status};
-pub use members::Step;
-pub use node::{Node, StartError};
-pub use service::Service;
-pub use settings::{LOG_BYTES_MAX, Settings};
+pub use handle::{RaftHandle, Leadership, Member, MemberStatus, RaftStatus};
+pub use members::MembershipProgress;
+pub use node::{RaftNode, StartError};
+pub use service::RaftRpcService;
+pub use settings::{LOG_BYTES_MAX, RaftSettings};
 
 pub use crate::store::StoreError;

@@ -52,14 +52,14 @@ const LONG_LAYOUTS_MAX: usize = 4;
 /// Serves the metadata and admin services.
 #[derive(Clone)]
 pub struct Service {
-    raft: raft::Handle,
+    raft: raft::RaftHandle,
     control: control::Handle,
     risks: Arc<risks::Counting>,
     long_layouts: Arc<Semaphore>,
 }
 
 impl Service {
-    fn new(raft: raft::Handle, control: control::Handle) -> Self {
+    fn new(raft: raft::RaftHandle, control: control::Handle) -> Self {
         let long_layouts = Arc::new(Semaphore::new(LONG_LAYOUTS_MAX));
         Self {
             raft,
@@ -74,7 +74,7 @@ impl Service {
 #[must_use]
 pub fn add<L: Clone>(
     server: &mut Server<L>,
-    raft: raft::Handle,
+    raft: raft::RaftHandle,
     control: control::Handle,
 ) -> Router<L> {
     let service = Service::new(raft, control);

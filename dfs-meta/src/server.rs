@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dfs_proto::{
-    metrics::{self, Calls},
+    metrics::{self, RpcMetricsLayer},
     transport,
 };
 use futures::future::BoxFuture;
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::Config,
     control,
-    raft::{self, Node, StartError},
+    raft::{self, RaftNode, StartError},
     rpc,
 };
 
@@ -45,7 +45,7 @@ pub enum ServerError {
 
 /// A running process.
 pub struct Server {
-    node: Node,
+    node: RaftNode,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
     control: JoinHandle<()>,
     cancel: CancellationToken,
@@ -68,12 +68,12 @@ impl Server {
     /// As [`Server::start`].
     pub fn start_with(
         config: &Config,
-        tunables: control::Settings,
+        tunables: control::LeaderSettings,
     ) -> BoxFuture<'_, Result<Self, ServerError>> {
         Box::pin(Self::begin(config, tunables))
     }
 
-    async fn begin(config: &Config, tunables: control::Settings) -> Result<Self, ServerError> {
+    async fn begin(config: &Config, tunables: control::LeaderSettings) -> Result<Self, ServerError> {
         let address = config.listen;
         // The port comes first: a second process with the same settings must not touch anything.
         let listener = transport::listen(address)
@@ -82,11 +82,11 @@ impl Server {
                 address: address.to_string(),
                 source,
             })?;
-        let node = Node::start(config.raft()).await?;
+        let node = RaftNode::start(config.raft()).await?;
         let cancel = CancellationToken::new();
         let control = control::Handle::new(node.handle(), tunables);
         let mut registry = metrics::registry();
-        let calls = Calls::new(&mut registry);
+        let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
         if let Some(address) = config.metrics {
             tokio::spawn(metrics::serve(
@@ -116,7 +116,7 @@ impl Server {
 
     /// The consensus group, for tests that inspect it.
     #[must_use]
-    pub fn raft(&self) -> raft::Handle {
+    pub fn raft(&self) -> raft::RaftHandle {
         self.node.handle()
     }
 
@@ -143,7 +143,7 @@ impl Server {
         if raft.leadership().borrow().is_leader
             && raft.members().iter().filter(|member| member.voter).count() > 1
         {
-            match tokio::time::timeout(HAND_OVER_TIMEOUT, raft.hand_over(None)).await {
+            match tokio::time::timeout(HAND_OVER_TIMEOUT, raft.transfer_leadership(None)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::info!(%error, "stopping without handing the leadership over")

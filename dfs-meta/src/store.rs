@@ -10,7 +10,7 @@
 pub(crate) mod codec;
 pub(crate) mod journal;
 pub(crate) mod log;
-mod mark;
+mod watermark;
 pub(crate) mod snapshot;
 mod writer;
 
@@ -19,18 +19,18 @@ mod tests;
 
 pub(crate) use log::LogStore;
 
-pub(crate) use snapshot::{Head, SnapshotDir, SnapshotFile};
+pub(crate) use snapshot::{SnapshotHeader, SnapshotDir, SnapshotFile};
 
 use std::{io, path::PathBuf};
 
-const REFILL: &str = "Move the whole data directory away and start this node again: it then copies its data from the \
+const RESYNC_HINT: &str = "Move the whole data directory away and start this node again: it then copies its data from the \
                       other metadata nodes. If there are none, run `dfs-meta rescue` on the directory instead";
 
-/// Something on disk cannot be used. Each message says what to do next.
+/// The log or a snapshot is unusable. Each message includes the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The log cannot be opened.
-    #[error("cannot open the log in {path}: {reason}. {REFILL}")]
+    #[error("cannot open the log in {path}: {reason}. {RESYNC_HINT}")]
     Open {
         /// The directory of the log.
         path: PathBuf,
@@ -46,25 +46,26 @@ pub enum StoreError {
         /// A file that only the earlier version made.
         path: PathBuf,
     },
-    /// The disk has no room for the first file of the log.
+    /// The disk is too full to create the first log segment.
     #[error(
-        "cannot open the log in {path}: the disk is full. Nothing is lost: make room on it and start this node again"
+        "cannot open the log in {path}: the disk is full. Nothing is lost: free some space \
+         and start this node again"
     )]
     Full {
         /// The directory of the log.
         path: PathBuf,
     },
     /// A record cannot be decoded.
-    #[error("the log in {path} is damaged at {record}: {reason}. {REFILL}")]
+    #[error("the log in {path} is damaged at {record}: {reason}. {RESYNC_HINT}")]
     Corrupt {
         /// The file, or the directory of the log.
         path: PathBuf,
-        /// Place of the record in the log.
+        /// Location of the record in the log.
         record: String,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// The log is shorter than it was.
+    /// The log ends before its durable watermark.
     #[error(
         "the log in {path} has lost changes that this node had acknowledged: {lost}. Move the whole data directory away and start this node \
          again: it then copies its data from the other metadata nodes. Only if none of them has the data: remove {mark} to continue without the lost changes"
@@ -74,34 +75,35 @@ pub enum StoreError {
         path: PathBuf,
         /// What is missing.
         lost: String,
-        /// The file that notes how far the log must reach.
+        /// The watermark file.
         mark: PathBuf,
     },
-    /// The log is gone, but not the snapshots.
+    /// The log is missing, but snapshots exist.
     #[error(
-        "{path} holds no log, although this node had one: without it, changes that this node had acknowledged could get \
-         lost. If the log has a disk of its own, mount it; if it was moved away, put it back in place of the empty one. If \
-         it is lost, move the whole data directory away and start this node again: it then copies its data from the other \
-         metadata nodes. If there are none, run `dfs-meta rescue` instead, which continues from the newest snapshot"
+        "{path} holds no log, although this node had one; starting without it could lose \
+         acknowledged changes. If the log is on a separate disk, mount it; if it was moved, \
+         move it back. If it is lost, move the whole data directory away and start this node \
+         again: it then copies its data from the other metadata nodes. If there are none, run \
+         `dfs-meta rescue` instead, which continues from the newest snapshot"
     )]
     NoLog {
         /// The directory of the log.
         path: PathBuf,
     },
-    /// The file that notes how far the log must reach cannot be decoded.
+    /// The watermark file cannot be decoded.
     #[error(
         "{path} is damaged: {reason}. Move the whole data directory away and start this node again: it then copies its data from the other metadata nodes. Only if there are none: remove the file, which skips the check that the log is complete"
     )]
-    Mark {
+    Watermark {
         /// The damaged file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
-    /// The readable snapshots are too old for what is left of the log.
+    /// There is a gap between the newest readable snapshot and the start of the log.
     #[error(
         "no usable snapshot in {path}: the log starts after index {purged}, but the newest readable snapshot ends at {found}. \
-         {REFILL}"
+         {RESYNC_HINT}"
     )]
     NoSnapshot {
         /// Directory of the snapshots.
@@ -116,7 +118,7 @@ pub enum StoreError {
     Snapshot {
         /// The damaged file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
     /// A part of the log or a snapshot is intact, but this version cannot read it.
@@ -130,18 +132,19 @@ pub enum StoreError {
         /// What cannot be read.
         reason: String,
     },
-    /// The state of the cluster follows rules that this program does not know.
+    /// The cluster uses a feature version that this release does not support.
     #[error(
-        "the cluster applies its log by rules {found}, this dfs-meta knows rules up to {known}. Nothing was changed: install the \
-         release that `dfsctl meta status` shows for the other nodes, or the one that ran here before, and start this node again"
+        "the cluster uses feature version {found}, but this dfs-meta supports only up to \
+         {known}. Nothing was changed: install the release that `dfsctl meta status` shows \
+         for the other nodes, or the one that ran here before, and start this node again"
     )]
-    Rules {
-        /// The rules in force.
+    FeatureVersion {
+        /// The cluster's feature version.
         found: u32,
-        /// The highest rules that this program knows.
+        /// The highest feature version that this release supports.
         known: u32,
     },
-    /// The disk failed.
+    /// An I/O error.
     #[error("{path}: {source}")]
     Io {
         /// The file or directory that was accessed.

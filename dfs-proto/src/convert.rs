@@ -7,7 +7,7 @@ use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, Layout, NodeId, SessionId,
     SetAttr, SetTime,
     layout::Replicas,
-    lock::{Class, Kind, Lock, Owner},
+    lock::{LockClass, LockMode, Lock, LockOwner},
     node::NodeState,
 };
 
@@ -17,91 +17,101 @@ fn malformed(what: &str) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, format!("malformed {what}"))
 }
 
-/// An identifier as raw bytes for the wire.
+/// Converts an identifier to its wire form.
 #[must_use]
 pub fn id_bytes(id: &[u8]) -> Bytes {
     Bytes::copy_from_slice(id)
 }
 
+/// Parses a 32-byte value.
+///
 /// # Errors
-/// Not 32 bytes.
+/// Fails if the length is wrong.
 pub fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     ChunkId::from_slice(bytes).ok_or_else(|| malformed("chunk id"))
 }
 
+/// Parses a 16-byte identifier.
+///
 /// # Errors
-/// Not 16 bytes.
+/// Fails if the length is wrong.
 pub fn file_id(bytes: &[u8]) -> Result<FileId, RpcError> {
     FileId::from_slice(bytes).ok_or_else(|| malformed("file id"))
 }
 
+/// Parses a 32-byte value.
+///
 /// # Errors
-/// Not 32 bytes.
+/// Fails if the length is wrong.
 pub fn sha256(bytes: &[u8]) -> Result<[u8; 32], RpcError> {
     bytes.try_into().map_err(|_| malformed("SHA-256"))
 }
 
+/// Parses a 16-byte identifier.
+///
 /// # Errors
-/// Not 16 bytes.
+/// Fails if the length is wrong.
 pub fn cluster_id(bytes: &[u8]) -> Result<dfs_common::ClusterId, RpcError> {
     dfs_common::ClusterId::from_slice(bytes).ok_or_else(|| malformed("cluster id"))
 }
 
-/// What to do with a lock.
+/// The operation of a lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockAction {
-    /// Take it, or report the conflicting lock.
-    Take,
-    /// Take it, but wait a moment for a conflicting lock to be released.
+    /// Acquire the lock, or return the conflicting lock.
+    TryLock,
+    /// Acquire the lock, waiting briefly for a conflicting lock to be released.
     Wait,
-    /// Report the conflicting lock.
+    /// Return the conflicting lock, if any.
     Test,
-    /// Give it up.
-    GiveUp,
+    /// Release the lock.
+    Unlock,
 }
 
+/// Parses a lock action.
+///
 /// # Errors
-/// The action is unspecified or unknown.
+/// Fails if the action is unspecified or unknown.
 pub fn lock_action(wire: i32) -> Result<LockAction, RpcError> {
     match v1::LockAction::try_from(wire) {
-        Ok(v1::LockAction::Take) => Ok(LockAction::Take),
+        Ok(v1::LockAction::TryLock) => Ok(LockAction::TryLock),
         Ok(v1::LockAction::Wait) => Ok(LockAction::Wait),
         Ok(v1::LockAction::Test) => Ok(LockAction::Test),
-        Ok(v1::LockAction::GiveUp) => Ok(LockAction::GiveUp),
-        Ok(v1::LockAction::Unspecified) | Err(_) => Err(malformed("action on a lock")),
+        Ok(v1::LockAction::Unlock) => Ok(LockAction::Unlock),
+        Ok(v1::LockAction::Unspecified) | Err(_) => Err(malformed("lock action")),
     }
 }
 
-/// Converts an action on a lock to the wire.
+/// Converts a lock action to the wire.
 #[must_use]
 pub fn lock_action_to_wire(action: LockAction) -> v1::LockAction {
     match action {
-        LockAction::Take => v1::LockAction::Take,
+        LockAction::TryLock => v1::LockAction::TryLock,
         LockAction::Wait => v1::LockAction::Wait,
         LockAction::Test => v1::LockAction::Test,
-        LockAction::GiveUp => v1::LockAction::GiveUp,
+        LockAction::Unlock => v1::LockAction::Unlock,
     }
 }
 
-/// Parses a lock of a session, and returns it with its inode.
+/// Parses a lock of `session`, and returns it with its inode.
 ///
 /// # Errors
-/// The range ends before it starts.
+/// Fails if the range ends before it starts.
 pub fn lock(session: SessionId, wire: &v1::FileLock) -> Result<(InodeId, Lock), RpcError> {
     if wire.start > wire.end {
-        return Err(malformed("range of a lock"));
+        return Err(malformed("lock range"));
     }
     let class = if wire.record {
-        Class::Record
+        LockClass::Record
     } else {
-        Class::Whole
+        LockClass::Flock
     };
     let kind = if wire.exclusive {
-        Kind::Exclusive
+        LockMode::Exclusive
     } else {
-        Kind::Shared
+        LockMode::Shared
     };
-    let owner = Owner {
+    let owner = LockOwner {
         session,
         number: wire.owner,
     };
@@ -123,9 +133,9 @@ pub fn lock(session: SessionId, wire: &v1::FileLock) -> Result<(InodeId, Lock), 
 pub fn lock_to_wire(ino: InodeId, lock: &Lock) -> v1::FileLock {
     v1::FileLock {
         ino: ino.0,
-        record: lock.class == Class::Record,
+        record: lock.class == LockClass::Record,
         owner: lock.owner.number,
-        exclusive: lock.kind == Kind::Exclusive,
+        exclusive: lock.kind == LockMode::Exclusive,
         start: lock.start,
         end: lock.end,
         pid: lock.pid,
@@ -146,8 +156,10 @@ pub fn kind_to_wire(kind: FileKind) -> v1::FileKind {
     }
 }
 
+/// Parses the enum from its wire number.
+///
 /// # Errors
-/// Unknown or unspecified.
+/// Fails if the value is unspecified or unknown.
 pub fn kind(number: i32) -> Result<FileKind, RpcError> {
     match v1::FileKind::try_from(number) {
         Ok(v1::FileKind::File) => Ok(FileKind::File),
@@ -174,8 +186,10 @@ pub fn state_to_wire(state: NodeState) -> v1::NodeState {
     }
 }
 
+/// Parses the enum from its wire number.
+///
 /// # Errors
-/// Unknown or unspecified.
+/// Fails if the value is unspecified or unknown.
 pub fn state(number: i32) -> Result<NodeState, RpcError> {
     match v1::NodeState::try_from(number) {
         Ok(v1::NodeState::Alive) => Ok(NodeState::Alive),
@@ -237,13 +251,13 @@ impl TryFrom<v1::Attr> for Attr {
     }
 }
 
-/// Converts node numbers to the wire.
+/// Converts node ids to the wire.
 #[must_use]
 pub fn replicas_to_wire(replicas: &[NodeId]) -> Vec<u32> {
     replicas.iter().map(|node| node.0).collect()
 }
 
-/// Converts node numbers from the wire.
+/// Converts node ids from the wire.
 #[must_use]
 pub fn replicas(wire: &[u32]) -> Replicas {
     wire.iter().copied().map(NodeId).collect()
@@ -273,7 +287,7 @@ impl From<&ChunkRef> for v1::CommittedChunk {
             length,
             sha256,
             replicas,
-            slots: 1,
+            hole_run: 1,
         }
     }
 }
@@ -294,13 +308,13 @@ impl TryFrom<v1::ChunkRef> for ChunkRef {
 /// Address of a storage node, for clients and other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeAddress {
-    /// Number of the node.
+    /// Id of the node.
     pub id: NodeId,
     /// `host:port`.
     pub address: String,
     /// Name of the node.
     pub name: String,
-    /// Its state at the time of the answer.
+    /// State of the node at the time of the response.
     pub state: NodeState,
 }
 
@@ -352,12 +366,12 @@ pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
 /// Parses a layout and the addresses of its nodes.
 ///
 /// # Errors
-/// A part is malformed, or this process does not know the kind of layout.
+/// Fails if a field is malformed or the kind of layout is unknown.
 pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> {
     let Some(v1::layout::Kind::Replicated(replicated)) = wire.kind else {
         return Err(RpcError::new(
             ErrorCode::Incompatible,
-            "the file has a layout that this version does not know",
+            "the file's layout is not supported by this version of dfs",
         ));
     };
     if wire.chunk_size == 0 {
@@ -373,7 +387,7 @@ pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> 
         .any(|chunk| chunk.is_hole() != (chunk.length == 0) || chunk.length > wire.chunk_size)
         || chunks.len() as u64 != dfs_common::layout::chunk_count(wire.size, wire.chunk_size)
     {
-        return Err(malformed("layout: chunks do not fit the size"));
+        return Err(malformed("layout: chunks do not match the file size"));
     }
     let nodes = replicated
         .nodes
@@ -389,7 +403,7 @@ pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> 
     Ok((layout, nodes))
 }
 
-/// Converts attributes to change from the wire.
+/// Parses an attribute update.
 #[must_use]
 pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
     let time = |now: bool, at: Option<i64>| {
@@ -400,8 +414,8 @@ pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
         }
     };
     let mtime = match time(wire.mtime_now, wire.mtime_ns) {
-        Some(SetTime::At(at_ns)) => Some(match wire.told_ctime_ns {
-            Some(changed_ns) => SetTime::Told { at_ns, changed_ns },
+        Some(SetTime::At(at_ns)) => Some(match wire.observed_ctime_ns {
+            Some(ctime_ns) => SetTime::Observed { at_ns, ctime_ns },
             None => SetTime::At(at_ns),
         }),
         other => other,
@@ -415,18 +429,18 @@ pub fn set_attr(wire: &v1::SetAttr) -> SetAttr {
     }
 }
 
-/// Converts the attributes of `ino` to change to the wire.
+/// Converts an attribute update for `ino` to the wire.
 #[must_use]
 pub fn set_attr_to_wire(ino: InodeId, set: &SetAttr) -> v1::SetAttr {
     let at = |time: Option<SetTime>| match time {
-        Some(SetTime::At(ns) | SetTime::Told { at_ns: ns, .. }) => (Some(ns), false),
+        Some(SetTime::At(ns) | SetTime::Observed { at_ns: ns, .. }) => (Some(ns), false),
         Some(SetTime::Now) => (None, true),
         None => (None, false),
     };
     let (atime_ns, atime_now) = at(set.atime);
     let (mtime_ns, mtime_now) = at(set.mtime);
-    let told_ctime_ns = match set.mtime {
-        Some(SetTime::Told { changed_ns, .. }) => Some(changed_ns),
+    let observed_ctime_ns = match set.mtime {
+        Some(SetTime::Observed { ctime_ns, .. }) => Some(ctime_ns),
         _ => None,
     };
     let SetAttr { mode, uid, gid, .. } = *set;
@@ -439,6 +453,6 @@ pub fn set_attr_to_wire(ino: InodeId, set: &SetAttr) -> v1::SetAttr {
         mtime_ns,
         atime_now,
         mtime_now,
-        told_ctime_ns,
+        observed_ctime_ns: observed_ctime_ns,
     }
 }

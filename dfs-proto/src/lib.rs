@@ -2,12 +2,12 @@
 //! codes and gRPC statuses, zero-copy chunk streams, and the only place where channels and listeners are created.
 
 pub mod convert;
-pub mod machine;
+pub mod sim_hooks;
 pub mod metrics;
 pub mod runtime;
 pub mod status;
 pub mod stream;
-pub mod traffic;
+pub mod stall_timeout;
 pub mod transport;
 
 /// Generated from `proto/dfs/v1/*.proto`.
@@ -27,5 +27,6 @@ pub mod v1 {
     tonic::include_proto!("dfs.v1");
 }
 
-/// Version of the whole protocol between dfs processes. Processes whose versions differ by at most one work together.
+/// Version of the protocol between dfs processes. Processes whose versions differ by at most one
+/// are compatible.
 pub const WIRE_VERSION: u32 = 2;

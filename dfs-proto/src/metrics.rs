@@ -1,11 +1,11 @@
-//! Metrics for Prometheus: the page that each process serves, and what all processes have in common.
+//! The Prometheus endpoint, and the metrics that all processes share.
 //!
-//! A figure that the process keeps anyway is read when the page is requested ([`figures`]). Only what would be lost
-//! otherwise is counted as it happens ([`Calls`]). Labels come from small fixed sets or from the configuration, never
-//! from what users store.
+//! Stats that a process maintains anyway are read at scrape time ([`register_collector`]). Only
+//! events that would otherwise be lost are counted as they happen ([`RpcMetricsLayer`]). Label
+//! values come from small fixed sets or from the configuration, never from user data.
 
-mod calls;
-mod sheet;
+mod rpc;
+mod collector;
 
 use std::{fmt, future::Future, hash::Hash, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -13,51 +13,55 @@ use axum::{
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
 };
-pub use calls::Calls;
+pub use rpc::RpcMetricsLayer;
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
-pub use sheet::{Sheet, figures};
+pub use collector::{MetricWriter, register_collector};
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
 use crate::{
-    machine,
+    sim_hooks,
     transport::{self, Listener},
 };
 
-/// Upper limits of the latency buckets, seconds: from an answer out of memory to the deadline of a mount. Each limit is
-/// about three times the one before, because every bucket is a time series for each operation.
+/// Upper bounds of the latency buckets in seconds, from an in-memory response to a mount's
+/// deadline. The buckets are coarse (a factor of about three), because each one is a time series
+/// per operation.
 const LATENCIES_S: [f64; 12] = [
     0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0,
 ];
 
-/// What Prometheus expects for the text format that this page has.
+/// Content type of the OpenMetrics text format.
 const TEXT_FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// How often an address is tried that cannot be used. The previous process of a mount has it until it ends.
+/// Interval between attempts to bind the address. During a mount takeover, the previous process
+/// holds it until it exits.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of attempts after which it is not the previous process that has it.
+/// Number of failed attempts after which an error is logged, because a previous process would have
+/// exited by then.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// Most requests at the same time on one connection, each of which may keep a page in memory.
+/// Maximum number of concurrent requests per connection; each may hold a response in memory.
 const STREAMS_MAX: u32 = 4;
-/// Age at which a connection is cut, also during an answer, because its client may never read it. Prometheus then opens
-/// another one. No multiple of the usual intervals between scrapes, so that the cut comes between two of them.
+/// Age at which a connection is closed, even during a response, because the client may never read
+/// it. Prometheus reconnects. The value is not a multiple of common scrape intervals, so the close
+/// falls between scrapes.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(67);
 
-/// Serves `registry` as `http://ADDRESS/metrics` until `stop` is ready. Every process works without metrics, so if the
-/// address cannot be used, this waits until it can.
+/// Serves `registry` at `http://ADDRESS/metrics` until `stop` completes. Metrics are not essential,
+/// so a failed bind is retried indefinitely instead of being fatal.
 pub async fn serve(address: SocketAddr, registry: Registry, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
     let listener = tokio::select! {
         listener = listen(address) => listener,
         () = &mut stop => return,
     };
-    tracing::info!(%address, "serves metrics");
-    if let Err(error) = answer(listener, registry, stop).await {
-        tracing::warn!(%address, %error, "metrics are no longer served");
+    tracing::info!(%address, "serving metrics");
+    if let Err(error) = serve_on(listener, registry, stop).await {
+        tracing::warn!(%address, %error, "the metrics server has stopped");
     }
 }
 
@@ -70,8 +74,9 @@ async fn listen(address: SocketAddr) -> Listener {
                 attempts = attempts.saturating_add(1);
                 if attempts == ATTEMPTS_MAX {
                     tracing::error!(
-                        "cannot serve metrics on {address}: {error}; everything else works, and this process tries again \
-                         until the address is free; choose another address with --metrics"
+                        "cannot serve metrics on {address}: {error}; the process keeps \
+                         running and retries until the address is free; choose another \
+                         address with --metrics-listen"
                     );
                 }
             }
@@ -80,74 +85,75 @@ async fn listen(address: SocketAddr) -> Listener {
     }
 }
 
-async fn answer(
+async fn serve_on(
     listener: Listener,
     registry: Registry,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let registry = Arc::new(Mutex::new(registry));
-    let page = axum::routing::get(move || page(Arc::clone(&registry)));
+    let scrape = axum::routing::get(move || scrape(Arc::clone(&registry)));
     transport::server()
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
         .max_connection_age(CONNECTION_AGE_MAX)
         .max_connection_age_grace(Duration::ZERO)
-        .add_routes(Routes::from(axum::Router::new().route("/metrics", page)))
+        .add_routes(Routes::from(axum::Router::new().route("/metrics", scrape)))
         .serve_with_incoming_shutdown(transport::incoming(listener), stop)
         .await
 }
 
-/// The answer to a scrape. Some figures come from a file system, which may hang, so only one thread waits for them.
-async fn page(registry: Arc<Mutex<Registry>>) -> Response {
+/// Handles a scrape. Some collectors query a file system, which may hang, so the mutex limits them
+/// to one blocking thread.
+async fn scrape(registry: Arc<Mutex<Registry>>) -> Response {
     let registry = registry.lock_owned().await;
-    match machine::spawn_blocking(move || text(&registry)).await {
-        Ok(Ok(text)) => ([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
+    match sim_hooks::spawn_blocking(move || encode_text(&registry)).await {
+        Ok(Ok(encode_text)) => ([(CONTENT_TYPE, TEXT_FORMAT)], encode_text).into_response(),
         failed => {
-            tracing::error!(?failed, "the metrics cannot be written");
+            tracing::error!(?failed, "cannot encode metrics");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }
 }
 
-/// The page with all figures of `registry`.
+/// Encodes all metrics of `registry` in the OpenMetrics text format.
 ///
 /// # Errors
-/// A figure cannot be written.
-pub fn text(registry: &Registry) -> Result<String, fmt::Error> {
-    let mut text = String::new();
-    prometheus_client::encoding::text::encode(&mut text, registry).map(|()| text)
+/// Fails if a metric cannot be encoded.
+pub fn encode_text(registry: &Registry) -> Result<String, fmt::Error> {
+    let mut encode_text = String::new();
+    prometheus_client::encoding::text::encode(&mut encode_text, registry).map(|()| encode_text)
 }
 
 /// An empty histogram of latencies in seconds.
 #[must_use]
-pub fn latencies() -> Histogram {
+pub fn latency_histogram() -> Histogram {
     Histogram::new(LATENCIES_S)
 }
 
-/// Latencies in seconds, by labels.
-pub type Latencies<L> = Family<L, Histogram, fn() -> Histogram>;
+/// A family of latency histograms in seconds.
+pub type LatencyFamily<L> = Family<L, Histogram, fn() -> Histogram>;
 
-/// No latencies yet.
+/// Creates an empty family of latency histograms.
 #[must_use]
-pub fn latencies_by<L: Clone + Eq + Hash>() -> Latencies<L> {
-    Family::new_with_constructor(latencies)
+pub fn latency_family<L: Clone + Eq + Hash>() -> LatencyFamily<L> {
+    Family::new_with_constructor(latency_histogram)
 }
 
-/// A registry with what every process reports: its version and its memory.
+/// Creates a registry with the metrics that every process exports: its version and resident memory.
 #[must_use]
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
-    figures(&mut registry, |sheet| {
+    register_collector(&mut registry, |writer| {
         let version = [("version", env!("CARGO_PKG_VERSION"))];
-        sheet.gauges(
+        writer.gauges(
             "dfs_build_info",
-            "The version that runs, as a label",
+            "Software version, as a label",
             [(version, 1_u64)],
         );
         if let Some(bytes) = resident_bytes() {
-            sheet.gauge(
+            writer.gauge(
                 "process_resident_memory_bytes",
-                "Memory of the process",
+                "Resident memory size in bytes",
                 bytes,
             );
         }

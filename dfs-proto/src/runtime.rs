@@ -1,11 +1,12 @@
-//! The runtime of a daemon.
+//! The Tokio runtime of a daemon.
 
 use tokio::runtime::Builder;
 
-/// A builder for a runtime with `threads` threads for network and protocol. Blocking work has threads of its own.
+/// Returns a builder for a runtime with `threads` worker threads. Blocking work has a separate
+/// pool.
 ///
-/// Every daemon uses one thread by default, not only on small machines. Tasks on the same thread need no wake-ups,
-/// which are most of the CPU time of a small call, and one thread moves about 2 GB/s.
+/// Daemons use one thread by default, even on large machines. That avoids cross-thread wake-ups,
+/// which dominate the CPU cost of a small RPC, and one thread can transfer about 2 GB/s.
 #[must_use]
 pub fn builder(threads: u16) -> Builder {
     let mut builder = match threads {

@@ -1,6 +1,6 @@
 //! Conversion between `ErrorCode` and `tonic::Status`.
 //!
-//! The error code is sent in the status details. The gRPC code is only for tools that do not know dfs.
+//! The error code is sent in the status details. The gRPC code is only for generic gRPC tools.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use tonic::{Code, Response, Status};
 
 use crate::v1::ErrorDetail;
 
-/// A failed call in domain terms.
+/// The error of an RPC.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct RpcError {
-    /// Kind of the failure.
+    /// The error code.
     pub code: ErrorCode,
-    /// What failed, on what.
+    /// The failed operation and its object.
     pub message: String,
-    /// Address of the metadata leader, if the answering node knew it.
+    /// Address of the metadata leader, if the responding node knows it.
     pub leader: Option<String>,
 }
 
@@ -56,8 +56,8 @@ impl From<RpcError> for Status {
 }
 
 impl From<Status> for RpcError {
-    /// A status without our detail comes from the transport: the connection could not be made, or it broke. It is then
-    /// unknown whether the request took effect.
+    /// A status without an [`ErrorDetail`] comes from the transport: the connection could not be
+    /// established, or it broke. The request may or may not have taken effect.
     fn from(status: Status) -> Self {
         if !status.details().is_empty()
             && let Ok(detail) = ErrorDetail::decode(status.details())
@@ -78,27 +78,27 @@ impl From<Status> for RpcError {
             }
             source = error.source();
         }
-        // Servers of gRPC answer unknown calls without a text.
+        // gRPC servers reject unknown methods without a message.
         if message.is_empty() && status.code() == Code::Unimplemented {
-            "the server does not know this call".clone_into(&mut message);
+            "the server does not implement this method".clone_into(&mut message);
         }
         Self::new(transport_code(status.code()), message)
     }
 }
 
-/// Waits for the answer to `call`, at most `limit`.
+/// Waits up to `limit` for the response to `call`.
 ///
 /// # Errors
-/// The error of the call, or [`ErrorCode::TimedOut`].
-pub async fn within<R>(
+/// Returns the error of the call, or [`ErrorCode::TimedOut`].
+pub async fn with_timeout<R>(
     limit: Duration,
     call: impl Future<Output = Result<Response<R>, Status>>,
 ) -> Result<R, RpcError> {
     match tokio::time::timeout(limit, call).await {
-        Ok(answer) => Ok(answer?.into_inner()),
+        Ok(response) => Ok(response?.into_inner()),
         Err(_) => Err(RpcError::new(
             ErrorCode::TimedOut,
-            format!("no answer within {limit:?}"),
+            format!("no response within {limit:?}"),
         )),
     }
 }
@@ -117,7 +117,11 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::TooManyLinks
         | ErrorCode::NotLeader
         | ErrorCode::SessionExpired
-        | ErrorCode::Stale
+        | ErrorCode::VersionDeleted
+        | ErrorCode::VersionConflict
+        | ErrorCode::NoWriteLease
+        | ErrorCode::AlreadyAcknowledged
+        | ErrorCode::NodeStateConflict
         | ErrorCode::WrongNode
         | ErrorCode::WrongCluster
         | ErrorCode::Incompatible => Code::FailedPrecondition,
@@ -160,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_survives_the_wire() {
+    fn every_code_round_trips() {
         for code in ErrorCode::ALL {
             let sent = RpcError {
                 code,
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_is_indeterminate_and_retryable() {
+    fn broken_connection_is_indeterminate_and_retryable() {
         let error = RpcError::from(Status::unavailable("tcp connect error"));
         assert_eq!(error.code, ErrorCode::Indeterminate);
         assert!(error.code.is_retryable());

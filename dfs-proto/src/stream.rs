@@ -1,13 +1,13 @@
-//! Chunk bodies on gRPC streams, without copying the bytes.
+//! Zero-copy chunk transfer over gRPC streams.
 //!
-//! The messages are ordinary protobuf with a header in field 1 and the bytes in field 2, so any gRPC client can talk to
-//! us. But prost would copy the bytes twice on each side (measured: 0.68 instead of 0.22 CPU seconds per GB). So a
-//! message is written in two parts: a small one with everything up to the length of field 2, and then the bytes
-//! themselves. It is parsed in the same way:
+//! The messages are ordinary protobuf with a header in field 1 and the payload in field 2, so any
+//! gRPC client is compatible. However, prost would copy the payload twice on each side (measured:
+//! 0.68 instead of 0.22 CPU seconds per GB). A message is therefore written as two frames:
+//! everything up to the length of field 2, and then the payload. It is parsed the same way:
 //!
 //! ```text
 //! | 0 | length u32 | 0x0a len header | 0x12 len | bytes ...           one gRPC message
-//!   gRPC prefix      field 1 (first)   field 2    handed on as they came from the socket
+//!   gRPC prefix      field 1 (first)   field 2    passed on as received from the socket
 //! ```
 
 use std::{
@@ -27,13 +27,13 @@ use tonic::{Code, Status, body::Body};
 
 use crate::{
     status::RpcError,
-    traffic::{Traffic, UnderWay},
+    stall_timeout::{TrafficCounter, TransferGuard},
 };
 
-/// Bytes of payload that a sender puts in one message. Larger messages gain nothing, smaller ones cost more system
-/// calls.
+/// Payload bytes per message. Larger messages gain nothing; smaller ones cost more system calls.
 pub const MESSAGE_BYTES: usize = 1 << 20;
-/// Largest accepted header in bytes. The header of a 64 MiB chunk has 4 KiB of checksums; the rest is a reserve.
+/// Largest accepted header in bytes. The header of a 64 MiB chunk has 4 KiB of checksums; the rest
+/// is headroom.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Largest accepted message in bytes, so that a hostile length cannot make a receiver wait forever.
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
@@ -50,7 +50,7 @@ pub fn encode<H: Message>(header: Option<&H>, data: &Bytes) -> [Bytes; 2] {
         prost::encoding::encode_varint(header.encoded_len() as u64, &mut body);
         header
             .encode(&mut body)
-            .expect("a growing buffer takes every message");
+            .expect("BytesMut grows as needed");
     }
     if !data.is_empty() {
         body.put_u8(0x12);
@@ -74,28 +74,29 @@ pub fn encode_message<M: Message>(message: &M) -> Bytes {
     body.put_u32(u32::try_from(message.encoded_len()).expect("control messages are small"));
     message
         .encode(&mut body)
-        .expect("a growing buffer takes every message");
+        .expect("BytesMut grows as needed");
     body.freeze()
 }
 
-/// Sending half of a streamed body. Dropping it without [`Sender::finish`] or [`Sender::fail`] breaks the stream, so
-/// that the receiver never mistakes a part for the whole.
+/// The sending half of a streamed body. Dropping it without [`BodySender::finish`] or
+/// [`BodySender::fail`] aborts the stream, so the receiver never mistakes a truncated body for a
+/// complete one.
 #[derive(Debug)]
-pub struct Sender {
+pub struct BodySender {
     frames: mpsc::Sender<Result<Frame<Bytes>, Status>>,
     finished: bool,
 }
 
-impl Sender {
-    /// Sends one message. Waits while the receiver is behind.
+impl BodySender {
+    /// Sends one message, waiting for capacity.
     ///
     /// # Errors
-    /// The receiver is gone.
+    /// Fails if the receiver was dropped.
     pub async fn send<H: Message>(
         &mut self,
         header: Option<&H>,
         data: Bytes,
-    ) -> Result<(), Closed> {
+    ) -> Result<(), StreamClosed> {
         for piece in encode(header, &data) {
             if !piece.is_empty() {
                 self.send_raw(piece).await?;
@@ -107,70 +108,70 @@ impl Sender {
     /// Sends one ordinary message.
     ///
     /// # Errors
-    /// The receiver is gone.
-    pub async fn send_message<M: Message>(&mut self, message: &M) -> Result<(), Closed> {
+    /// Fails if the receiver was dropped.
+    pub async fn send_message<M: Message>(&mut self, message: &M) -> Result<(), StreamClosed> {
         self.send_raw(encode_message(message)).await
     }
 
-    async fn send_raw(&mut self, piece: Bytes) -> Result<(), Closed> {
+    async fn send_raw(&mut self, piece: Bytes) -> Result<(), StreamClosed> {
         self.frames
             .send(Ok(Frame::data(piece)))
             .await
-            .map_err(|_| Closed)
+            .map_err(|_| StreamClosed)
     }
 
-    /// Ends the answer of a server with status OK.
+    /// Ends a response with status OK.
     ///
     /// # Errors
-    /// The receiver is gone.
-    pub async fn finish(mut self) -> Result<(), Closed> {
+    /// Fails if the receiver was dropped.
+    pub async fn finish(mut self) -> Result<(), StreamClosed> {
         self.finished = true;
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
         self.frames
             .send(Ok(Frame::trailers(trailers)))
             .await
-            .map_err(|_| Closed)
+            .map_err(|_| StreamClosed)
     }
 
-    /// Ends the request body of a client, which has no trailers.
+    /// Ends a request body, which has no trailers.
     pub fn end(mut self) {
         self.finished = true;
     }
 
-    /// Ends the answer of a server with an error.
+    /// Ends a response with an error.
     ///
     /// # Errors
-    /// The receiver is gone.
-    pub async fn fail(mut self, error: RpcError) -> Result<(), Closed> {
+    /// Fails if the receiver was dropped.
+    pub async fn fail(mut self, error: RpcError) -> Result<(), StreamClosed> {
         self.finished = true;
         let mut trailers = HeaderMap::new();
         Status::from(error)
             .add_header(&mut trailers)
-            .map_err(|_| Closed)?;
+            .map_err(|_| StreamClosed)?;
         self.frames
             .send(Ok(Frame::trailers(trailers)))
             .await
-            .map_err(|_| Closed)
+            .map_err(|_| StreamClosed)
     }
 }
 
-impl Drop for Sender {
+impl Drop for BodySender {
     fn drop(&mut self) {
         if !self.finished {
             // Best effort: if the queue is full, the receiver sees the stream end without trailers, which is an error
             // too.
             let _ = self
                 .frames
-                .try_send(Err(Status::aborted("the sender gave up")));
+                .try_send(Err(Status::aborted("the sender aborted the stream")));
         }
     }
 }
 
-/// The receiving side of a stream is gone.
+/// The receiver of a stream was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the receiver closed the stream")]
-pub struct Closed;
+pub struct StreamClosed;
 
 struct StreamedBody {
     frames: mpsc::Receiver<Result<Frame<Bytes>, Status>>,
@@ -188,12 +189,12 @@ impl http_body::Body for StreamedBody {
     }
 }
 
-/// A body and its sending half. At most `frames` frames wait between them.
+/// Creates a streamed body and its sender, with a buffer of `frames` frames.
 #[must_use]
-pub fn body(frames: usize) -> (Sender, Body) {
+pub fn body(frames: usize) -> (BodySender, Body) {
     let (tx, rx) = mpsc::channel(frames);
     (
-        Sender {
+        BodySender {
             frames: tx,
             finished: false,
         },
@@ -201,13 +202,13 @@ pub fn body(frames: usize) -> (Sender, Body) {
     )
 }
 
-struct WholeBody {
+struct BufferedBody {
     frames: VecDeque<Frame<Bytes>>,
-    /// Present until the last frame was taken.
-    under_way: Option<UnderWay>,
+    /// Present until the last frame has been polled.
+    transfer: Option<TransferGuard>,
 }
 
-impl http_body::Body for WholeBody {
+impl http_body::Body for BufferedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -217,7 +218,7 @@ impl http_body::Body for WholeBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = self.frames.pop_front();
         if self.frames.is_empty() {
-            self.under_way = None;
+            self.transfer = None;
         }
         Poll::Ready(frame.map(Ok))
     }
@@ -227,11 +228,11 @@ impl http_body::Body for WholeBody {
     }
 }
 
-/// A client's request body that is already complete: a header and `data`, split into messages. They count as under way
-/// in `traffic` until the connection has taken the last one.
+/// Builds a request body from `header` and `data`, split into messages. The bytes count as in
+/// flight in `traffic` until the connection has polled the last message.
 #[must_use]
-pub fn whole_body<H: Message>(header: &H, mut data: Bytes, traffic: &Traffic) -> Body {
-    let under_way = Some(traffic.begin(data.len() as u64));
+pub fn buffered_body<H: Message>(header: &H, mut data: Bytes, traffic: &TrafficCounter) -> Body {
+    let transfer = Some(traffic.begin(data.len() as u64));
     let mut frames = VecDeque::new();
     let mut header = Some(header);
     loop {
@@ -243,21 +244,21 @@ pub fn whole_body<H: Message>(header: &H, mut data: Bytes, traffic: &Traffic) ->
                 .map(Frame::data),
         );
         if data.is_empty() {
-            return Body::new(WholeBody { frames, under_way });
+            return Body::new(BufferedBody { frames, transfer });
         }
     }
 }
 
-/// A client's request body with one ordinary message.
+/// Builds a request body with one ordinary message.
 #[must_use]
 pub fn message_body<M: Message>(message: &M) -> Body {
-    Body::new(WholeBody {
+    Body::new(BufferedBody {
         frames: [Frame::data(encode_message(message))].into(),
-        under_way: None,
+        transfer: None,
     })
 }
 
-/// A server's answer with one ordinary message and status OK.
+/// Builds a response with one ordinary message and status OK.
 #[must_use]
 pub fn unary_response<M: Message>(message: &M) -> Response<Body> {
     let mut trailers = HeaderMap::new();
@@ -267,13 +268,13 @@ pub fn unary_response<M: Message>(message: &M) -> Response<Body> {
         Frame::trailers(trailers),
     ]
     .into();
-    response(Body::new(WholeBody {
+    response(Body::new(BufferedBody {
         frames,
-        under_way: None,
+        transfer: None,
     }))
 }
 
-/// A server's answer with `body`.
+/// Builds a gRPC response with `body`.
 #[must_use]
 pub fn response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
@@ -284,13 +285,13 @@ pub fn response(body: Body) -> Response<Body> {
     response
 }
 
-/// A server's answer that consists only of an error.
+/// Builds an error-only response.
 #[must_use]
 pub fn error_response(error: RpcError) -> Response<Body> {
     Status::from(error).into_http()
 }
 
-/// A client's request to `path` (`/package.Service/Method`).
+/// Builds a gRPC request for `path` (`/package.Service/Method`).
 #[must_use]
 pub fn request(path: &'static str, body: Body) -> Request<Body> {
     let mut request = Request::new(body);
@@ -307,10 +308,10 @@ pub fn request(path: &'static str, body: Body) -> Request<Body> {
     request
 }
 
-/// Sends `request` over `channel`, and returns the body of the answer when its head has arrived.
+/// Sends `request` over `channel`, and returns the response body once the headers have arrived.
 ///
 /// # Errors
-/// The server's error, or the transport's.
+/// Returns the server's error or a transport error.
 pub async fn call(
     channel: &mut tonic::transport::Channel,
     request: Request<Body>,
@@ -338,59 +339,60 @@ pub async fn call(
     Ok(body)
 }
 
-/// The next part of a stream.
+/// An item of a chunk stream.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Item<H> {
+pub enum StreamItem<H> {
     /// The header of a message.
     Header(H),
-    /// A piece of payload, as it came from the socket: of any size, but never empty.
+    /// A non-empty piece of payload, as received from the socket.
     Data(Bytes),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ParseState {
     /// Between messages.
     Prefix,
     /// Inside a message and between fields, with this many bytes of the message left.
     Field(usize),
     /// Inside field 2, with this many bytes of it left, and this many bytes of the message after it.
-    Data { left: usize, behind: usize },
+    Data { left: usize, after: usize },
 }
 
 /// Parses a stream of messages with a header `H` in field 1 and bytes in field 2.
-pub struct Reader<H> {
+pub struct ChunkStreamReader<H> {
     body: Body,
-    /// The piece that is being parsed.
+    /// The unparsed rest of the current frame.
     current: Bytes,
-    state: State,
+    state: ParseState,
     ended: bool,
     _header: std::marker::PhantomData<fn() -> H>,
 }
 
-impl<H: Message + Default> Reader<H> {
-    /// A reader of a request or answer body.
+impl<H: Message + Default> ChunkStreamReader<H> {
+    /// Creates a reader for a request or response body.
     #[must_use]
     pub fn new(body: Body) -> Self {
         Self {
             body,
             current: Bytes::new(),
-            state: State::Prefix,
+            state: ParseState::Prefix,
             ended: false,
             _header: std::marker::PhantomData,
         }
     }
 
-    /// The next header or piece of payload; `None` at the end of the stream.
+    /// Returns the next header or piece of payload, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The sender's error, a broken connection, a stream that ends inside a message, or malformed bytes.
+    /// Returns the sender's error, or fails if the connection breaks or the stream is truncated or
+    /// malformed.
     ///
     /// # Cancel safety
     /// Not cancel safe inside a header; drop the reader after a cancelled call.
-    pub async fn next(&mut self) -> Result<Option<Item<H>>, RpcError> {
+    pub async fn next(&mut self) -> Result<Option<StreamItem<H>>, RpcError> {
         loop {
             match self.state {
-                State::Prefix => {
+                ParseState::Prefix => {
                     let Some(prefix) = self.take_or_end(5).await? else {
                         return Ok(None);
                     };
@@ -402,43 +404,43 @@ impl<H: Message + Default> Reader<H> {
                     if length > MESSAGE_BYTES_MAX {
                         return Err(malformed("message longer than any chunk"));
                     }
-                    self.state = State::Field(length);
+                    self.state = ParseState::Field(length);
                 }
-                State::Field(0) => self.state = State::Prefix,
-                State::Field(left) => {
+                ParseState::Field(0) => self.state = ParseState::Prefix,
+                ParseState::Field(left) => {
                     if let Some(item) = self.field(left).await? {
                         return Ok(Some(item));
                     }
                 }
-                State::Data { left: 0, behind } => self.state = State::Field(behind),
-                State::Data { left, behind } => {
+                ParseState::Data { left: 0, after } => self.state = ParseState::Field(after),
+                ParseState::Data { left, after } => {
                     if self.current.is_empty() {
                         self.fill().await?;
                     }
                     let piece = self.current.split_to(left.min(self.current.len()));
-                    self.state = State::Data {
+                    self.state = ParseState::Data {
                         left: left - piece.len(),
-                        behind,
+                        after,
                     };
-                    return Ok(Some(Item::Data(piece)));
+                    return Ok(Some(StreamItem::Data(piece)));
                 }
             }
         }
     }
 
-    /// The header, which must be the first item of the stream.
+    /// Reads the header, which must be the first item of the stream.
     ///
     /// # Errors
-    /// Those of [`Reader::next`], or the stream does not begin with a header.
+    /// Fails like [`ChunkStreamReader::next`], or if the stream does not begin with a header.
     pub async fn header(&mut self) -> Result<H, RpcError> {
         match self.next().await? {
-            Some(Item::Header(header)) => Ok(header),
-            Some(Item::Data(_)) => Err(malformed("stream without a header")),
+            Some(StreamItem::Header(header)) => Ok(header),
+            Some(StreamItem::Data(_)) => Err(malformed("stream without a header")),
             None => Err(malformed("empty stream")),
         }
     }
 
-    async fn field(&mut self, left: usize) -> Result<Option<Item<H>>, RpcError> {
+    async fn field(&mut self, left: usize) -> Result<Option<StreamItem<H>>, RpcError> {
         let (key, used) = self.varint(left).await?;
         let left = left - used;
         match key {
@@ -450,9 +452,9 @@ impl<H: Message + Default> Reader<H> {
                     return Err(malformed("header length"));
                 }
                 let bytes = self.take(length).await?;
-                self.state = State::Field(left - length);
+                self.state = ParseState::Field(left - length);
                 H::decode(bytes)
-                    .map(|header| Some(Item::Header(header)))
+                    .map(|header| Some(StreamItem::Header(header)))
                     .map_err(|_| malformed("header"))
             }
             0x12 => {
@@ -462,9 +464,9 @@ impl<H: Message + Default> Reader<H> {
                 if length > left {
                     return Err(malformed("data length"));
                 }
-                self.state = State::Data {
+                self.state = ParseState::Data {
                     left: length,
-                    behind: left - length,
+                    after: left - length,
                 };
                 Ok(None)
             }
@@ -524,7 +526,7 @@ impl<H: Message + Default> Reader<H> {
         Ok(())
     }
 
-    /// Takes one frame from the body; `false` at its end.
+    /// Polls one frame from the body. Returns `false` at the end of the body.
     async fn pull(&mut self) -> Result<bool, RpcError> {
         if self.ended {
             return Ok(false);
@@ -558,10 +560,10 @@ impl<H: Message + Default> Reader<H> {
     }
 }
 
-/// Reads an ordinary message; `None` at the end of the stream.
+/// Reads an ordinary message, or returns `None` at the end of the stream.
 ///
 /// # Errors
-/// As [`Reader::next`].
+/// Fails like [`ChunkStreamReader::next`].
 pub async fn read_message<M: Message + Default>(
     reader: &mut MessageReader,
 ) -> Result<Option<M>, RpcError> {
@@ -577,13 +579,13 @@ pub async fn read_message<M: Message + Default>(
 }
 
 /// Reads ordinary messages from a body.
-pub struct MessageReader(Reader<()>);
+pub struct MessageReader(ChunkStreamReader<()>);
 
 impl MessageReader {
-    /// A reader of an answer body.
+    /// Creates a reader for a response body.
     #[must_use]
     pub fn new(body: Body) -> Self {
-        Self(Reader::new(body))
+        Self(ChunkStreamReader::new(body))
     }
 }
 
@@ -608,13 +610,13 @@ mod tests {
     }
 
     async fn collect(body: Body) -> Result<(Vec<GetChunkHeader>, Vec<u8>), RpcError> {
-        let mut reader = Reader::new(body);
+        let mut reader = ChunkStreamReader::new(body);
         let mut headers = vec![];
         let mut data = vec![];
         while let Some(item) = reader.next().await? {
             match item {
-                Item::Header(header) => headers.push(header),
-                Item::Data(bytes) => data.extend_from_slice(&bytes),
+                StreamItem::Header(header) => headers.push(header),
+                StreamItem::Data(bytes) => data.extend_from_slice(&bytes),
             }
         }
         Ok((headers, data))
@@ -626,14 +628,14 @@ mod tests {
             .chunks(size)
             .map(|c| Frame::data(Bytes::copy_from_slice(c)))
             .collect();
-        Body::new(WholeBody {
+        Body::new(BufferedBody {
             frames,
-            under_way: None,
+            transfer: None,
         })
     }
 
     #[tokio::test]
-    async fn any_cut_of_the_bytes_parses_the_same() {
+    async fn parsing_is_independent_of_frame_boundaries() {
         for len in [
             0,
             1,
@@ -662,7 +664,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn prost_reads_what_we_write() {
+    async fn encoding_is_valid_protobuf() {
         let [a, b] = encode(Some(&header()), &Bytes::from(vec![9; INLINE_BYTES + 1]));
         let bytes: Vec<u8> = a.iter().chain(b.iter()).copied().collect();
         let message = crate::v1::GetChunkResponse::decode(&bytes[5..]).expect("is protobuf");
@@ -671,7 +673,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_off_stream_is_an_error() {
+    async fn truncated_stream_is_an_error() {
         let [a, _] = encode(Some(&header()), &Bytes::from_static(b"hello"));
         let cut = a.slice(..a.len() - 1);
         let error = collect(in_pieces(vec![cut], usize::MAX))
@@ -681,7 +683,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn garbage_is_refused_without_a_panic() {
+    async fn garbage_is_rejected_without_panic() {
         for bytes in [
             &[1u8, 0, 0, 0, 1, 0][..],
             &[0, 255, 255, 255, 255],
@@ -702,7 +704,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn errors_travel_in_trailers_and_a_dropped_sender_breaks_the_stream() {
+    async fn error_trailer_and_dropped_sender_fail_the_stream() {
         let (sender, body) = super::body(4);
         sender
             .fail(RpcError::new(ErrorCode::Corrupt, "bad block"))

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, limits};
+use dfs_common::{ErrorCode, rlimit};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -24,83 +24,86 @@ use tonic::transport::{Channel, Endpoint, Server, server::Connected};
 use tower_service::Service as _;
 
 use crate::{
-    machine::{self, Link, Links},
+    sim_hooks::{self, SimConnection, SimIncoming},
     status::RpcError,
-    traffic::Traffic,
+    stall_timeout::TrafficCounter,
 };
 
-/// Largest HTTP/2 frame that either side sends, in bytes. The protocol's default of 16 KiB costs a third of the
-/// throughput. But a frame arrives as a whole, and pings wait for its end, so on a slow link larger frames would look
-/// like a peer that has stopped.
+/// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
+/// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
+/// make the peer look unresponsive.
 pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Flow-control window of a stream in bytes: one chunk in flight.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Flow-control window of a connection in bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// A peer that does not answer a ping for this long counts as gone, even if its machine vanished without a word.
+/// A peer that does not acknowledge a ping within this time is considered dead, even if the
+/// connection was never reset.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for connections where chunks may be in front of a ping or its answer, which takes long on a slow link. A
-/// call on such a connection notices a dead peer by [`SILENCE_MAX`].
+/// The keepalive timeout of connections that carry chunks, where a ping may queue behind chunk data
+/// on a slow link. Requests on such a connection detect a dead peer through [`IDLE_TIMEOUT`].
 const KEEPALIVE_TIMEOUT_BEHIND_CHUNKS: Duration = Duration::from_secs(30);
-/// Longest time in which a connection with a call in progress carries nothing, unless the peer is gone.
-pub(crate) const SILENCE_MAX: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
+/// The longest that a connection to a live peer can be idle while a request is in progress.
+pub(crate) const IDLE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
 /// How often an active connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A write of up to this many bytes contains pings, requests and the like, but no part of a chunk on a slow link.
+/// Writes up to this size are control traffic such as pings and requests, not chunk data.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
-/// Bytes that the system buffers for a connection in addition to those under way. With megabytes, a slow link would
-/// seem to stand still until they are sent, and every ping and small call would wait behind them.
+/// `TCP_NOTSENT_LOWAT`: unsent bytes that the kernel buffers per connection. With a buffer of
+/// megabytes, a slow link would appear stalled while it drains, and pings and small requests would
+/// queue behind it.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// Bytes with which the client of an HTTP/2 connection begins.
+/// Length of the HTTP/2 client connection preface.
 const PREFACE_BYTES: usize = 24;
-/// How long they may take. Only after them, pings show whether the client is still there.
+/// Timeout for receiving the preface. Keepalive pings only start after it.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a listener waits after it could not accept a connection for lack of descriptors or memory. The connection is
-/// still waiting, so the next attempt would fail at once, and the next one too.
+/// Delay after an accept fails for lack of descriptors or memory. The connection stays in the
+/// backlog, so an immediate retry would busy-loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// How often this is logged while it lasts.
+/// Minimum interval between warnings about such failures.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Most connections that wait to be accepted, as for a listener that is created in one step.
+/// The listen backlog, the same as for [`TcpListener::bind`].
 const BACKLOG: u32 = 1024;
 
-/// Why no connection was made. The connector has no error type that could be named.
+/// Boxed because the connector's error type is private.
 type ConnectError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The address is not `host:port`.
 #[derive(Debug, thiserror::Error)]
-#[error("{address:?} is not an address: expected host:port")]
+#[error("invalid address {address:?}: expected host:port")]
 pub struct AddressError {
     address: String,
 }
 
-/// A channel to `address` (`host:port`) that connects when it is first used, and again after each failure.
+/// Creates a channel to `address` (`host:port`) that connects lazily and reconnects after a
+/// failure.
 ///
 /// # Errors
-/// The address is malformed.
+/// Fails if the address is malformed.
 pub fn connect(address: &str, connect_timeout: Duration) -> Result<Channel, AddressError> {
     let endpoint = endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT);
     Ok(channel(
         &endpoint,
         address,
         connect_timeout,
-        &Traffic::default(),
+        &TrafficCounter::default(),
     ))
 }
 
-/// Like [`connect`], for a channel that carries chunks and counts its bytes in `traffic`. Calls on it must be waited
-/// for with [`Patience::on_one_connection`](crate::traffic::Patience::on_one_connection), because the channel itself
-/// notices a dead peer late.
+/// Like [`connect`], for a channel that carries chunks and counts its bytes in `traffic`. The
+/// channel is slow to detect a dead peer, so requests on it must use
+/// [`StallTimeout::on_one_connection`](crate::stall_timeout::StallTimeout::on_one_connection).
 ///
 /// # Errors
-/// The address is malformed.
+/// Fails if the address is malformed.
 pub fn connect_for_chunks(
     address: &str,
     connect_timeout: Duration,
-    traffic: &Traffic,
+    traffic: &TrafficCounter,
 ) -> Result<Channel, AddressError> {
     let endpoint =
         endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
@@ -125,10 +128,10 @@ fn channel(
     endpoint: &Endpoint,
     address: &str,
     connect_timeout: Duration,
-    traffic: &Traffic,
+    traffic: &TrafficCounter,
 ) -> Channel {
     let traffic = traffic.clone();
-    let Some(machine) = machine::simulated() else {
+    let Some(hooks) = sim_hooks::installed() else {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(connect_timeout));
@@ -149,7 +152,7 @@ fn channel(
     };
     let address = address.to_owned();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-        let connecting = machine.connect(&address);
+        let connecting = hooks.connect(&address);
         let traffic = traffic.clone();
         async move {
             let stream = Stream::Simulated(connecting.await?);
@@ -162,15 +165,15 @@ fn channel(
     }))
 }
 
-/// The channels to the nodes of one kind: one for each address, shared by all calls to it.
+/// An LRU cache of channels, with one shared channel per address.
 #[derive(Debug)]
-pub struct Channels {
+pub struct ChannelPool {
     connect_timeout: Duration,
     channels: Mutex<LruCache<String, Channel>>,
 }
 
-impl Channels {
-    /// Keeps the `max` channels that were used last.
+impl ChannelPool {
+    /// Creates a pool of at most `max` channels.
     #[must_use]
     pub fn new(max: NonZeroUsize, connect_timeout: Duration) -> Self {
         Self {
@@ -179,10 +182,10 @@ impl Channels {
         }
     }
 
-    /// The channel to `address`, see [`connect`].
+    /// Returns the channel to `address`: see [`connect`].
     ///
     /// # Errors
-    /// The address is malformed.
+    /// Fails if the address is malformed.
     pub fn get(&self, address: &str) -> Result<Channel, RpcError> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
@@ -195,10 +198,10 @@ impl Channels {
     }
 }
 
-/// Checks that `address` is `host:port` with a port above 0.
+/// Checks that `address` is `host:port` with a nonzero port.
 ///
 /// # Errors
-/// It is not.
+/// Fails if the address is malformed.
 pub fn check_address(address: &str) -> Result<(), AddressError> {
     let error = || AddressError {
         address: address.to_owned(),
@@ -211,10 +214,10 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// Checks that others can reach this process at `address`: it must be `host:port`, but not the unspecified address.
+/// Checks that `address` can be advertised to peers.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the address is malformed or is a wildcard address.
 pub fn check_advertised(address: &str) -> Result<(), String> {
     check_address(address).map_err(|error| error.to_string())?;
     let host = address
@@ -226,35 +229,37 @@ pub fn check_advertised(address: &str) -> Result<(), String> {
         .is_ok_and(|ip| ip.is_unspecified())
     {
         return Err(format!(
-            "{address} is not an address that others can use: give this machine's own"
+            "{address} is a wildcard address that peers cannot connect to; use an address of \
+             this machine"
         ));
     }
     Ok(())
 }
 
-/// Checks the address on which a process listens, `listen`, and the one that it gives to others, `advertise`, if they
-/// differ.
+/// Checks the `--listen` and `--advertise` options of a server.
 ///
 /// # Errors
-/// What is wrong, and which option must be changed.
-pub fn check_own(listen: SocketAddr, advertise: Option<&str>) -> Result<(), String> {
+/// Fails if peers could not connect. The message names the option to change.
+pub fn check_listen_options(listen: SocketAddr, advertise: Option<&str>) -> Result<(), String> {
     if let Some(address) = advertise {
         return check_advertised(address).map_err(|error| format!("--advertise: {error}"));
     }
     if listen.ip().is_unspecified() {
         return Err(format!(
-            "--listen {listen} is not an address that others can use: set --advertise too"
+            "--listen {listen} is a wildcard address that peers cannot connect to; set \
+             --advertise too"
         ));
     }
     if listen.port() == 0 {
         return Err(format!(
-            "--listen {listen} has no port that others could know: give one above 0, or set --advertise too"
+            "--listen {listen} has port 0, which peers cannot connect to; choose a port, or \
+             set --advertise too"
         ));
     }
     Ok(())
 }
 
-/// A gRPC server with the settings that suit chunk streams.
+/// Returns a gRPC server builder tuned for chunk streams.
 #[must_use]
 pub fn server() -> Server {
     Server::builder()
@@ -267,22 +272,22 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS))
 }
 
-/// An address that is reserved, but not listened on yet: connections are refused until [`Reserved::listen`].
+/// A socket that is bound but not listening: connections are refused until [`BoundSocket::listen`].
 #[derive(Debug)]
-pub struct Reserved {
+pub struct BoundSocket {
     address: SocketAddr,
-    /// `None` on a simulated machine, whose network has no such state.
+    /// `None` in the simulation, whose network has no such state.
     socket: Option<TcpSocket>,
 }
 
-/// Reserves `address` without listening on it, so that a process notices that the address is not available before it
-/// changes anything.
+/// Binds `address` without listening, so that a process detects an unavailable address before it
+/// modifies any state.
 ///
 /// # Errors
-/// The address is in use, or does not belong to this machine.
-pub fn reserve(address: SocketAddr) -> io::Result<Reserved> {
-    if machine::simulated().is_some() {
-        return Ok(Reserved {
+/// Fails if the address is in use or is not local.
+pub fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
+    if sim_hooks::installed().is_some() {
+        return Ok(BoundSocket {
             address,
             socket: None,
         });
@@ -292,21 +297,21 @@ pub fn reserve(address: SocketAddr) -> io::Result<Reserved> {
     } else {
         TcpSocket::new_v6()?
     };
-    // The same setting as for a listener: connections of an earlier process that are still closing do not block the
+    // As in `TcpListener::bind`: connections of an earlier process in TIME_WAIT must not block the
     // address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    Ok(Reserved {
+    Ok(BoundSocket {
         address,
         socket: Some(socket),
     })
 }
 
-impl Reserved {
-    /// Starts to listen.
+impl BoundSocket {
+    /// Starts listening.
     ///
     /// # Errors
-    /// Another process had also reserved the address, and was faster.
+    /// Fails if another process has bound the same address and listened first.
     pub async fn listen(self) -> io::Result<Listener> {
         match self.socket {
             Some(socket) => socket.listen(BACKLOG).map(Listener::Tcp),
@@ -318,27 +323,27 @@ impl Reserved {
 /// Listens on `address`.
 ///
 /// # Errors
-/// The address is in use, or does not belong to this machine.
+/// Fails if the address is in use or is not local.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
-    match machine::simulated() {
+    match sim_hooks::installed() {
         None => TcpListener::bind(address).await.map(Listener::Tcp),
-        Some(machine) => Ok(Listener::Simulated(address, machine.listen(address)?)),
+        Some(hooks) => Ok(Listener::Simulated(address, hooks.listen(address)?)),
     }
 }
 
 /// A listener, whose connections are accepted through [`incoming`].
 pub enum Listener {
-    /// On the network of the machine.
+    /// On the real network.
     Tcp(TcpListener),
     /// On a simulated network.
-    Simulated(SocketAddr, Links),
+    Simulated(SocketAddr, SimIncoming),
 }
 
 impl Listener {
-    /// The address on which it listens.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// The operating system does not return it.
+    /// Fails if getsockname(2) fails.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
@@ -353,15 +358,16 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// Incoming connections of a listener, for [`Server::serve_with_incoming_shutdown`]. Each request has the [`Traffic`]
-/// of its connection among its extensions. Nodelay must be set here, because tonic sets it only on its own listeners.
+/// Returns the incoming connections of a listener, for [`Server::serve_with_incoming_shutdown`].
+/// Each request has the [`TrafficCounter`] of its connection in its extensions. `TCP_NODELAY` is
+/// set here, because tonic only sets it on its own listeners.
 pub fn incoming(
     listener: impl Into<Listener>,
 ) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connection>> + Send>> {
     let connection = |stream| Connection::accepted(stream, PREFACE_TIMEOUT);
     match listener.into() {
         Listener::Tcp(listener) => {
-            Box::pin(paused(TcpListenerStream::new(listener)).map(move |stream| {
+            Box::pin(throttle_on_exhaustion(TcpListenerStream::new(listener)).map(move |stream| {
                 let stream = stream?;
                 stream.set_nodelay(true)?;
                 Ok(connection(Stream::Tcp(stream)))
@@ -373,17 +379,17 @@ pub fn incoming(
     }
 }
 
-/// Pauses after each connection that could not be accepted because this process has reached a limit.
-fn paused<T>(
+/// Pauses after each accept that fails because of a resource limit.
+fn throttle_on_exhaustion<T>(
     accepted: impl tokio_stream::Stream<Item = io::Result<T>>,
 ) -> impl tokio_stream::Stream<Item = io::Result<T>> {
     let mut warned = None::<Instant>;
     accepted.then(move |accepted| {
-        let reached = accepted.as_ref().err().filter(|error| limits::is_reached(error));
+        let reached = accepted.as_ref().err().filter(|error| rlimit::is_resource_exhausted(error));
         if let Some(error) = reached
             && warned.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
         {
-            tracing::warn!(%error, "new connections wait: allow this process more open files (LimitNOFILE= in systemd)");
+            tracing::warn!(%error, "cannot accept connections; raise the open file limit (LimitNOFILE= in systemd)");
             warned = Some(Instant::now());
         }
         let pause = reached.map(|_| tokio::time::sleep(ACCEPT_PAUSE));
@@ -399,8 +405,8 @@ fn paused<T>(
 /// A connection whose bytes are counted.
 pub struct Connection {
     stream: Stream,
-    traffic: Traffic,
-    /// Set while the client of an accepted connection has not begun.
+    traffic: TrafficCounter,
+    /// Set until an accepted connection has received the HTTP/2 preface.
     preface: Option<Preface>,
 }
 
@@ -410,22 +416,23 @@ struct Preface {
 }
 
 enum Stream {
-    /// On the network of the machine.
+    /// On the real network.
     Tcp(TcpStream),
     /// On a simulated network.
-    Simulated(Box<dyn Link>),
+    Simulated(Box<dyn SimConnection>),
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Traffic;
+    type ConnectInfo = TrafficCounter;
 
-    fn connect_info(&self) -> Traffic {
+    fn connect_info(&self) -> TrafficCounter {
         self.traffic.clone()
     }
 }
 
 impl Connection {
-    /// A connection that ends if the client does not begin within `preface_timeout`.
+    /// Wraps an accepted connection, which fails if the preface does not arrive within
+    /// `preface_timeout`.
     fn accepted(stream: Stream, preface_timeout: Duration) -> Self {
         let timeout = Box::pin(tokio::time::sleep(preface_timeout));
         let preface = Some(Preface {
@@ -434,12 +441,12 @@ impl Connection {
         });
         Self {
             stream,
-            traffic: Traffic::default(),
+            traffic: TrafficCounter::default(),
             preface,
         }
     }
 
-    /// Counts large writes only: a ping or a request that we send is no sign of life, only its answer is.
+    /// Counts only large writes: sending a ping or a request does not prove that the peer is alive.
     fn count(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = written
             && bytes > REQUEST_BYTES_MAX
@@ -532,10 +539,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_listener_without_descriptors_waits_before_it_tries_again() {
+    async fn accept_pauses_when_out_of_descriptors() {
         let fails = |errno| Err(io::Error::from_raw_os_error(errno));
         let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];
-        let mut accepted = Box::pin(paused(tokio_stream::iter(accepted)));
+        let mut accepted = Box::pin(throttle_on_exhaustion(tokio_stream::iter(accepted)));
         let mut next = || {
             accepted
                 .as_mut()
@@ -546,20 +553,20 @@ mod tests {
         accepted
             .next()
             .await
-            .expect("it tries again")
-            .expect_err("it has failed");
+            .expect("accept is retried")
+            .expect_err("accept fails");
         assert_eq!(
             accepted
                 .next()
                 .await
-                .expect("it tries again")
+                .expect("accept is retried")
                 .expect("accepted"),
             7
         );
     }
 
     #[tokio::test]
-    async fn a_connection_ends_if_its_client_does_not_begin() {
+    async fn connection_without_preface_times_out() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         for sent in [0, 1, preface.len() - 1, preface.len()] {
             let (ours, mut theirs) = tokio::io::duplex(preface.len());
@@ -568,16 +575,16 @@ mod tests {
             theirs
                 .write_all(&preface[..sent])
                 .await
-                .expect("it has room");
+                .expect("the buffer is large enough");
             let mut read = vec![0; sent];
-            connection.read_exact(&mut read).await.expect("it is there");
+            connection.read_exact(&mut read).await.expect("the bytes were sent");
             assert_eq!(
                 connection.preface.is_none(),
                 sent == preface.len(),
                 "{sent} bytes"
             );
             if sent < preface.len() {
-                let error = connection.read_u8().await.expect_err("nothing more comes");
+                let error = connection.read_u8().await.expect_err("no more bytes are sent");
                 assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{sent} bytes");
             }
         }

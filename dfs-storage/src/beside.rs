@@ -1,4 +1,5 @@
-//! Runs work on several disks in parallel, so that a disk that hangs does not hold up the rest.
+//! Runs blocking work on several volumes in parallel, so that a hung disk does not block the
+//! others.
 
 use std::{
     sync::{Arc, mpsc},
@@ -6,30 +7,33 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_proto::machine;
+use dfs_proto::sim_hooks;
 
-/// Shortest time that the other disks wait for one that does not finish.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// They also wait this many times as long as they took themselves: disks that are merely slow are usually all slow.
-const TIMES: u32 = 3;
+/// Minimum time to wait for a volume that has not finished.
+const TIMEOUT_MIN: Duration = Duration::from_secs(20);
+/// The timeout is at least this multiple of the time that the other volumes took, because disks
+/// that are merely slow are usually all slow.
+const TIMEOUT_FACTOR: u32 = 3;
 
-/// Runs `work` on each of `items`, each in its own thread, and blocks. An item that hangs yields `None` once another
-/// one has a useful result; its late result is dropped. While `progress` changes, no item counts as hung.
-pub(crate) fn each<T: Send + 'static, R: Send + 'static>(
+/// Runs `work` on each item in its own thread and blocks until all have finished or timed out.
+///
+/// The timeout starts once a result satisfies `is_useful`, and is extended while `progress`
+/// changes. An item that times out yields `None`; its late result is dropped.
+pub(crate) fn map_with_timeout<T: Send + 'static, R: Send + 'static>(
     items: Vec<T>,
     work: impl Fn(T) -> R + Send + Sync + 'static,
     is_useful: impl Fn(&R) -> bool,
     progress: impl Fn() -> u64,
 ) -> Vec<Option<R>> {
-    // A simulation has only one thread, and its disks do not hang.
-    if items.len() == 1 || machine::simulated().is_some() {
+    // The simulation is single-threaded, and its disks do not hang.
+    if items.len() == 1 || sim_hooks::installed().is_some() {
         return items.into_iter().map(|item| Some(work(item))).collect();
     }
-    each_within(PATIENCE, items, work, is_useful, progress)
+    map_within(TIMEOUT_MIN, items, work, is_useful, progress)
 }
 
-fn each_within<T: Send + 'static, R: Send + 'static>(
-    patience: Duration,
+fn map_within<T: Send + 'static, R: Send + 'static>(
+    timeout: Duration,
     items: Vec<T>,
     work: impl Fn(T) -> R + Send + Sync + 'static,
     is_useful: impl Fn(&R) -> bool,
@@ -41,11 +45,11 @@ fn each_within<T: Send + 'static, R: Send + 'static>(
     for (at, item) in items.into_iter().enumerate() {
         let sender = sender.clone();
         let work = work.clone();
-        // Sending fails if the result comes too late.
+        // Sending fails if the item has timed out.
         thread::spawn(move || drop(sender.send((at, work(item)))));
     }
     drop(sender);
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut limit = None;
     let mut seen = progress();
     for _ in 0..found.len() {
@@ -53,7 +57,7 @@ fn each_within<T: Send + 'static, R: Send + 'static>(
             let Some(end) = limit else {
                 break results.recv().ok();
             };
-            if let Ok(next) = results.recv_timeout(Duration::saturating_sub(end, begun.elapsed())) {
+            if let Ok(next) = results.recv_timeout(Duration::saturating_sub(end, started.elapsed())) {
                 break Some(next);
             }
             let now = progress();
@@ -61,11 +65,11 @@ fn each_within<T: Send + 'static, R: Send + 'static>(
                 break None;
             }
             seen = now;
-            limit = Some(begun.elapsed() + patience);
+            limit = Some(started.elapsed() + timeout);
         };
         let Some((at, result)) = next else { break };
         if is_useful(&result) {
-            limit = Some(patience.max(begun.elapsed() * TIMES));
+            limit = Some(timeout.max(started.elapsed() * TIMEOUT_FACTOR));
         }
         found[at] = Some(result);
     }
@@ -77,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_hangs_holds_nobody_up_who_is_of_use() {
+    fn hung_item_times_out_after_a_useful_result() {
         let (release, hangs) = mpsc::channel::<()>();
         let hangs = Arc::new(parking_lot::Mutex::new(hangs));
         let work = move |n: u32| {
@@ -89,7 +93,7 @@ mod tests {
             }
             n
         };
-        let found = each_within(
+        let found = map_within(
             Duration::from_millis(50),
             vec![0, 1, 2],
             work,
@@ -98,21 +102,21 @@ mod tests {
         );
         assert_eq!(found, [Some(0), None, Some(2)]);
         drop(release);
-        // Until there is a useful result, all items are waited for.
+        // There is no timeout until a useful result arrives.
         let slow = |n: u64| {
             thread::sleep(Duration::from_millis(n * 20));
             n
         };
         assert_eq!(
-            each_within(Duration::ZERO, vec![0, 1, 2], slow, |_| false, || 0),
+            map_within(Duration::ZERO, vec![0, 1, 2], slow, |_| false, || 0),
             [Some(0), Some(1), Some(2)]
         );
-        // The same applies while there is progress.
+        // There is no timeout while the progress counter changes.
         let steps = std::cell::Cell::new(0);
         let progress = || steps.replace(steps.get() + 1);
-        let patience = Duration::from_millis(1);
+        let timeout = Duration::from_millis(1);
         assert_eq!(
-            each_within(patience, vec![0, 1, 2], slow, |_| true, progress),
+            map_within(timeout, vec![0, 1, 2], slow, |_| true, progress),
             [Some(0), Some(1), Some(2)]
         );
     }

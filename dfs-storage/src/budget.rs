@@ -1,7 +1,8 @@
-//! Limits the memory for chunk bytes in flight: uploads, copies from other nodes, and reads.
+//! Memory budgets for chunk data in flight: uploads, incoming replicas and reads.
 //!
-//! Uploads and copies have separate budgets, because an upload on this node waits for copies on other nodes. With a
-//! common budget, two nodes could wait for each other forever. A copy waits only for its own disk, so it always ends.
+//! Uploads and incoming replicas have separate budgets because an upload on this node waits for
+//! replicas on other nodes, so a shared budget could deadlock two nodes. An incoming replica waits
+//! only for the local disk and therefore always completes.
 
 use std::{
     sync::{
@@ -19,14 +20,15 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a request waits for memory before it is refused.
+/// How long a request waits for memory before it is rejected.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Most requests that may wait for memory. This also bounds the bytes that the transport has already received for them.
+/// Maximum number of requests waiting for memory. This also bounds the data that the transport has
+/// buffered for them.
 const WAITING_MAX: usize = 64;
 
 /// A budget in bytes.
 #[derive(Debug)]
-pub struct Budget {
+pub struct MemoryBudget {
     permits: Arc<Semaphore>,
     total: usize,
     waiting: AtomicUsize,
@@ -35,35 +37,35 @@ pub struct Budget {
 
 /// Bytes taken from a budget; returned when this is dropped.
 #[derive(Debug)]
-pub struct Grant(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+pub struct MemoryPermit(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
 
-impl Grant {
+impl MemoryPermit {
     fn new(permit: OwnedSemaphorePermit) -> Self {
         Self(Arc::new(Mutex::new(Some(permit))))
     }
 
     /// A handle to the grant, to be kept when the grant is passed to work that may never end.
     #[must_use]
-    pub fn lent(&self) -> Lent {
-        Lent(Arc::downgrade(&self.0))
+    pub fn downgrade(&self) -> WeakPermit {
+        WeakPermit(Arc::downgrade(&self.0))
     }
 }
 
 /// A handle to a grant that someone else holds.
 #[derive(Debug)]
-pub struct Lent(Weak<Mutex<Option<OwnedSemaphorePermit>>>);
+pub struct WeakPermit(Weak<Mutex<Option<OwnedSemaphorePermit>>>);
 
-impl Lent {
+impl WeakPermit {
     /// Returns the bytes to the budget, whoever holds the grant. Work on a disk that hangs must not keep memory from
     /// others.
-    pub fn reclaim(&self) {
+    pub fn release(&self) {
         if let Some(permit) = self.0.upgrade() {
             drop(permit.lock().take());
         }
     }
 
     /// Returns all but `bytes` to the budget.
-    pub fn keep(&self, bytes: usize) {
+    pub fn shrink_to(&self, bytes: usize) {
         if let Some(permit) = self.0.upgrade()
             && let Some(permit) = permit.lock().as_mut()
         {
@@ -80,7 +82,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Budget {
+impl MemoryBudget {
     /// A budget of `total` bytes.
     #[must_use]
     pub fn new(total: usize) -> Self {
@@ -97,14 +99,14 @@ impl Budget {
     ///
     /// # Errors
     /// [`ErrorCode::Overloaded`] if too many requests are waiting already, or if it took too long.
-    pub async fn take(&self, bytes: usize) -> Result<Grant, RpcError> {
-        if let Some(grant) = self.try_take(bytes) {
+    pub async fn acquire(&self, bytes: usize) -> Result<MemoryPermit, RpcError> {
+        if let Some(grant) = self.try_acquire(bytes) {
             return Ok(grant);
         }
         let overloaded = || {
             RpcError::new(
                 ErrorCode::Overloaded,
-                "no memory for this request within the deadline",
+                "cannot allocate memory for the request before its deadline",
             )
         };
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX {
@@ -120,24 +122,24 @@ impl Budget {
         permit
             .ok()
             .and_then(Result::ok)
-            .map(Grant::new)
+            .map(MemoryPermit::new)
             .ok_or_else(overloaded)
     }
 
     /// Takes `bytes` if they are available now.
     #[must_use]
-    pub fn try_take(&self, bytes: usize) -> Option<Grant> {
+    pub fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
         self.permits
             .clone()
             .try_acquire_many_owned(self.clamped(bytes))
             .ok()
-            .map(Grant::new)
+            .map(MemoryPermit::new)
     }
 
     /// Whether requests are waiting for memory. Transfers that hold memory without making progress are then given up
     /// sooner.
     #[must_use]
-    pub fn contended(&self) -> bool {
+    pub fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
@@ -146,26 +148,26 @@ impl Budget {
     }
 }
 
-/// The budgets of a node.
+/// The memory budgets of a storage node.
 #[derive(Debug)]
-pub struct Budgets {
-    /// Chunks that clients upload here.
-    pub uploads: Budget,
-    /// Chunks that other nodes copy here.
-    pub copies: Budget,
-    /// Chunks that are read here.
-    pub reads: Budget,
+pub struct NodeBudgets {
+    /// Chunks uploaded by clients.
+    pub uploads: MemoryBudget,
+    /// Replicas received from other storage nodes.
+    pub replicas: MemoryBudget,
+    /// Chunks being read.
+    pub reads: MemoryBudget,
 }
 
-impl Budgets {
-    /// Divides `total` bytes: three eighths each for uploads and copies, the rest for reads.
+impl NodeBudgets {
+    /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads.
     #[must_use]
     pub fn new(total: usize) -> Self {
         let part = total / 8 * 3;
         Self {
-            uploads: Budget::new(part),
-            copies: Budget::new(part),
-            reads: Budget::new(total - 2 * part),
+            uploads: MemoryBudget::new(part),
+            replicas: MemoryBudget::new(part),
+            reads: MemoryBudget::new(total - 2 * part),
         }
     }
 }
@@ -175,37 +177,37 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waits_in_order_and_gives_up() {
-        let budget = Arc::new(Budget {
+    async fn waiters_are_served_in_order_and_time_out() {
+        let budget = Arc::new(MemoryBudget {
             wait_max: Duration::from_millis(200),
-            ..Budget::new(10)
+            ..MemoryBudget::new(10)
         });
-        let first = budget.take(8).await.expect("free");
+        let first = budget.acquire(8).await.expect("free");
         let waiter = tokio::spawn({
             let budget = budget.clone();
-            async move { budget.take(100).await }
+            async move { budget.acquire(100).await }
         });
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert!(budget.contended());
-        assert!(budget.try_take(3).is_none());
+        assert!(budget.is_contended());
+        assert!(budget.try_acquire(3).is_none());
         drop(first);
         let all = waiter.await.expect("joins").expect("granted");
-        let error = budget.take(1).await.expect_err("nothing left");
+        let error = budget.acquire(1).await.expect_err("nothing left");
         assert_eq!(error.code, ErrorCode::Overloaded);
         drop(all);
-        assert!(!budget.contended() && budget.try_take(10).is_some());
-        let stuck = budget.take(10).await.expect("free");
-        let lent = stuck.lent();
-        lent.reclaim();
-        let next = budget.try_take(10).expect("free again");
-        lent.reclaim();
+        assert!(!budget.is_contended() && budget.try_acquire(10).is_some());
+        let stuck = budget.acquire(10).await.expect("free");
+        let downgrade = stuck.downgrade();
+        downgrade.release();
+        let next = budget.try_acquire(10).expect("free again");
+        downgrade.release();
         drop(stuck);
-        assert!(budget.try_take(1).is_none(), "given back once");
-        next.lent().keep(11);
-        assert!(budget.try_take(1).is_none(), "nothing was too much");
-        next.lent().keep(4);
-        assert!(budget.try_take(7).is_none() && budget.try_take(6).is_some());
+        assert!(budget.try_acquire(1).is_none(), "released only once");
+        next.downgrade().shrink_to(11);
+        assert!(budget.try_acquire(1).is_none(), "shrinking to a larger size releases nothing");
+        next.downgrade().shrink_to(4);
+        assert!(budget.try_acquire(7).is_none() && budget.try_acquire(6).is_some());
         drop(next);
-        assert!(budget.try_take(10).is_some());
+        assert!(budget.try_acquire(10).is_some());
     }
 }

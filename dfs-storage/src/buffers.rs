@@ -1,5 +1,7 @@
-//! Buffers of 1 MiB for reads. A buffer becomes [`Bytes`] without a copy and returns to the pool when the network is
-//! done with it, so a busy node neither allocates nor touches fresh memory.
+//! Pool of 1 MiB read buffers.
+//!
+//! A buffer is converted to [`Bytes`] without copying and returns to the pool when the transport
+//! drops it, so a busy node does not allocate or fault in new memory.
 
 use std::sync::Arc;
 
@@ -7,35 +9,35 @@ use bytes::Bytes;
 use dfs_proto::stream::MESSAGE_BYTES;
 use parking_lot::Mutex;
 
-use crate::budget::Grant;
+use crate::budget::MemoryPermit;
 
-/// A pool of buffers; at most `free_max` unused ones are kept.
+/// A pool of read buffers that retains at most `free_max` idle ones.
 #[derive(Debug)]
 pub struct BufferPool {
     free: Mutex<Vec<Box<[u8]>>>,
     free_max: usize,
 }
 
-/// A buffer to fill.
+/// A read buffer, returned to its pool on drop.
 #[derive(Debug)]
-pub struct Buffer {
+pub struct ReadBuffer {
     bytes: Option<Box<[u8]>>,
     length: usize,
     pool: Option<Arc<BufferPool>>,
-    _held: Held,
+    _guard: BufferGuard,
 }
 
-/// What a buffer holds besides its bytes: a memory grant and the mark of its stream.
+/// Resources that are released when a buffer is dropped.
 #[derive(Debug)]
-pub struct Held {
-    /// Bytes of a budget; `None` if they are limited in another way.
-    pub grant: Option<Grant>,
-    /// Shared by all buffers of a stream: its reference count tells how many there are.
+pub struct BufferGuard {
+    /// Memory charged to a budget; `None` if the caller bounds its memory in another way.
+    pub permit: Option<MemoryPermit>,
+    /// Shared by all buffers of a stream, so its refcount is the number of buffers in flight.
     pub stream: Arc<()>,
 }
 
 impl BufferPool {
-    /// A pool that keeps at most `free_max` unused buffers of 1 MiB.
+    /// Creates a pool that retains at most `free_max` idle buffers of 1 MiB.
     #[must_use]
     pub fn new(free_max: usize) -> Arc<Self> {
         Arc::new(Self {
@@ -44,50 +46,50 @@ impl BufferPool {
         })
     }
 
-    /// A buffer of `length` bytes with arbitrary content. Lengths above 256 KiB and up to 1 MiB use the pool; for
-    /// smaller ones, a fresh allocation wastes less memory.
+    /// Returns a buffer of `length` bytes with unspecified content. Only lengths above 256 KiB and
+    /// up to 1 MiB use the pool; for smaller ones, a new allocation wastes less memory.
     #[must_use]
-    pub fn take(self: &Arc<Self>, length: usize, held: Held) -> Buffer {
+    pub fn acquire(self: &Arc<Self>, length: usize, guard: BufferGuard) -> ReadBuffer {
         if length > MESSAGE_BYTES || length <= MESSAGE_BYTES / 4 {
             let bytes = Some(vec![0; length].into_boxed_slice());
-            return Buffer {
+            return ReadBuffer {
                 bytes,
                 length,
                 pool: None,
-                _held: held,
+                _guard: guard,
             };
         }
         let bytes = self.free.lock().pop();
         let bytes = bytes.unwrap_or_else(|| vec![0; MESSAGE_BYTES].into_boxed_slice());
-        Buffer {
+        ReadBuffer {
             bytes: Some(bytes),
             length,
             pool: Some(self.clone()),
-            _held: held,
+            _guard: guard,
         }
     }
 }
 
-impl Buffer {
-    /// The bytes to fill.
+impl ReadBuffer {
+    /// Returns the content for writing.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes.as_mut().expect("taken only by drop")[..self.length]
     }
 
-    /// The filled buffer, which returns to the pool when the last reference to it is dropped.
+    /// Converts the buffer to [`Bytes`]. It returns to the pool when the last reference is dropped.
     #[must_use]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes.as_ref().expect("taken only by drop")[..self.length]
     }
 }
 
-impl Drop for Buffer {
+impl Drop for ReadBuffer {
     fn drop(&mut self) {
         if let (Some(pool), Some(bytes)) = (self.pool.take(), self.bytes.take()) {
             let mut free = pool.free.lock();
@@ -103,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_come_back_when_the_last_reference_goes() {
+    fn buffer_returns_to_pool_on_last_drop() {
         let pool = BufferPool::new(1);
-        let held = || Held {
-            grant: None,
+        let guard = || BufferGuard {
+            permit: None,
             stream: Arc::default(),
         };
-        let mut buffer = pool.take(MESSAGE_BYTES - 5, held());
+        let mut buffer = pool.acquire(MESSAGE_BYTES - 5, guard());
         buffer.as_mut_slice()[0] = 7;
         let bytes = buffer.freeze();
         let part = bytes.slice(..1);
@@ -117,7 +119,7 @@ mod tests {
         assert_eq!(pool.free.lock().len(), 0);
         assert_eq!(part[0], 7);
         drop(part);
-        drop(pool.take(10, held()));
+        drop(pool.acquire(10, guard()));
         assert_eq!(pool.free.lock().len(), 1);
     }
 }

@@ -1,14 +1,14 @@
-//! Changes on this node's disks that metadata has not acknowledged yet.
+//! Incremental chunk reports: local changes that the metadata leader has not acknowledged yet.
 //!
 //! ```text
-//! open  ──take──►  sent (number n)  ──acknowledged(n)──►  forgotten
-//!   ▲                  └─ sent again, unchanged, until then
-//!   └─ every change; the latest one of a chunk wins
+//! pending ──next_report──► sent (seq n) ──acknowledge(n)──► dropped
+//!    ▲                        └─ resent unchanged until acknowledged
+//!    └─ every change; the latest change of a chunk wins
 //! ```
 //!
-//! The number of waiting changes is bounded. When a full inventory becomes cheaper, all changes are dropped and the
-//! node registers again with a new incarnation, whereupon metadata asks for an inventory. The disk is the truth; this
-//! is only a list of recent changes.
+//! The number of pending changes is bounded. On overflow, all of them are dropped and the node
+//! registers again with a new incarnation, which makes the leader request a full chunk report. The
+//! volumes are the source of truth; nothing here is persistent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,191 +17,195 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, NodeId, Uuid, disk::DiskNotice};
+use dfs_common::{ChunkId, NodeId, Uuid, disk_report::DiskEvent};
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::engine::{Held, Page};
+use crate::engine::{ChunkEntry, ChunkPage};
 
-/// Most changes that may wait: about 10 MB of memory. A full inventory costs little more than this many changes.
-const OPEN_MAX: usize = 100_000;
-/// Most changes in one heartbeat: half a megabyte, far below the size limit of a message.
-const DIFFERENCE_MAX: usize = 8192;
-/// Most disk notices that may wait. If metadata is away for so long that there are more, the oldest ones are dropped.
-const NOTICES_MAX: usize = 256;
-/// Most chunks that are remembered as stored or lost last: 128 GiB of full ones, in 3 MB of memory.
-const LATEST_MAX: NonZeroUsize = NonZeroUsize::new(1 << 15).expect("not zero");
-/// Most peers that are remembered as unreachable.
+/// Maximum number of pending changes (about 10 MB of memory). A full chunk report costs little more
+/// than this many changes.
+const PENDING_MAX: usize = 100_000;
+/// Maximum number of changes per heartbeat (0.5 MB, far below the message size limit).
+const REPORT_CHANGES_MAX: usize = 8192;
+/// Maximum number of pending disk events. The oldest are dropped first.
+const EVENTS_MAX: usize = 256;
+/// Number of recently stored or lost chunks to remember (128 GiB of full chunks, 3 MB of memory).
+const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(1 << 15).expect("not zero");
+/// Maximum number of unreachable peers to remember.
 const UNREACHABLE_MAX: usize = 1024;
 
-/// A bad copy that was set aside.
+/// A corrupt replica that was quarantined.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BadCopy {
-    /// The chunk.
+pub struct CorruptReplica {
+    /// Chunk id.
     pub id: ChunkId,
-    /// The disk it was on.
+    /// Id of the volume that stored the replica.
     pub disk: Uuid,
-    /// Data directory of the disk.
+    /// Path of that volume.
     pub path: String,
-    /// What was wrong.
+    /// Description of the corruption.
     pub reason: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Change {
-    Added(Held),
+    Added(ChunkEntry),
     Removed,
     Deleted,
-    SetAside(Arc<BadCopy>),
-    /// A bad copy was set aside, and a good copy has been stored since.
-    Replaced(Arc<BadCopy>, Held),
+    Quarantined(Arc<CorruptReplica>),
+    /// A corrupt replica was quarantined, and an intact one has been stored since.
+    Replaced(Arc<CorruptReplica>, ChunkEntry),
 }
 
 impl Change {
-    /// Combines this change, which was not sent yet, with the `next` one of the same chunk.
-    fn then(&self, next: Self) -> Self {
+    /// Merges this unsent change with the `next` change of the same chunk.
+    fn merge(&self, next: Self) -> Self {
         match (self, next) {
-            // A reader may report a chunk as removed after its bad copy was set aside. That report says less, so it is
-            // ignored.
-            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Removed) => {
-                Self::SetAside(copy.clone())
+            // A read may report the chunk as missing after its replica was quarantined. The
+            // quarantine report is more specific, so it is kept.
+            (Self::Quarantined(replica) | Self::Replaced(replica, _), Self::Removed) => {
+                Self::Quarantined(replica.clone())
             }
-            (Self::SetAside(copy) | Self::Replaced(copy, _), Self::Added(held)) => {
-                Self::Replaced(copy.clone(), held)
+            (Self::Quarantined(replica) | Self::Replaced(replica, _), Self::Added(entry)) => {
+                Self::Replaced(replica.clone(), entry)
             }
             (_, next) => next,
         }
     }
 }
 
-/// A numbered set of changes, sent in one heartbeat.
+/// An incremental chunk report, sent in one heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Difference {
-    /// Grows by one with every new difference.
+pub struct IncrementalReport {
+    /// Sequence number; increases by one with every new report.
     pub seq: u64,
-    /// Chunks stored.
-    pub added: Vec<Held>,
-    /// Chunks found missing, or removed without an order from metadata.
+    /// Chunks that were stored.
+    pub added: Vec<ChunkEntry>,
+    /// Chunks that were found missing, or removed without a command from the leader.
     pub removed: Vec<ChunkId>,
-    /// Chunks deleted on an order from metadata.
+    /// Chunks that were deleted on a command from the leader.
     pub deleted: Vec<ChunkId>,
-    /// Bad copies that were set aside. If the same chunk is in `added`, that copy is newer.
-    pub set_aside: Vec<Arc<BadCopy>>,
-    /// What happened to disks.
-    pub notices: Vec<DiskNotice>,
+    /// Replicas that were quarantined. If the same chunk is in `added`, the added replica is newer.
+    pub quarantined: Vec<Arc<CorruptReplica>>,
+    /// Disk events.
+    pub events: Vec<DiskEvent>,
 }
 
-impl Difference {
+impl IncrementalReport {
     fn is_empty(&self) -> bool {
         self.added.is_empty()
             && self.removed.is_empty()
             && self.deleted.is_empty()
-            && self.set_aside.is_empty()
-            && self.notices.is_empty()
+            && self.quarantined.is_empty()
+            && self.events.is_empty()
     }
 }
 
-/// The chunks that were stored or lost last, and whether they are here. Their files may not be published yet.
+/// Recently stored or lost chunks, and whether each is present. They may belong to uncommitted file
+/// versions.
 #[derive(Debug)]
-struct Latest(LruCache<ChunkId, bool>);
+struct RecentChunks(LruCache<ChunkId, bool>);
 
-impl Default for Latest {
+impl Default for RecentChunks {
     fn default() -> Self {
-        Self(LruCache::new(LATEST_MAX))
+        Self(LruCache::new(RECENT_MAX))
     }
 }
 
 #[derive(Debug, Default)]
-struct State {
-    open: BTreeMap<ChunkId, Change>,
-    sent: Difference,
-    latest: Latest,
+struct TrackerState {
+    pending: BTreeMap<ChunkId, Change>,
+    sent: IncrementalReport,
+    recent: RecentChunks,
     unreachable: BTreeSet<NodeId>,
-    /// Copies that were verified at the request of metadata.
+    /// Replicas that were verified at the leader's request.
     confirmed: Vec<ChunkId>,
     overflowed: bool,
-    notices: Vec<DiskNotice>,
-    /// Whether the next heartbeat asks metadata to take an inventory at once.
-    inventory_due: bool,
-    /// Changes since the current page of the inventory was begun; `None` if no page is being read or sent.
-    watched: Option<BTreeMap<ChunkId, Change>>,
+    events: Vec<DiskEvent>,
+    /// Whether the next heartbeat asks the leader to start a full chunk report.
+    full_report_due: bool,
+    /// Changes since the listing of the current full-report page started; `None` if no page is
+    /// being listed or sent.
+    page_changes: Option<BTreeMap<ChunkId, Change>>,
 }
 
-/// Changes for the next heartbeats. Clones share their content.
+/// Collects what the next heartbeats report. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Changes {
-    state: Arc<Mutex<State>>,
+pub struct ChangeTracker {
+    state: Arc<Mutex<TrackerState>>,
     wake: Arc<Notify>,
 }
 
-impl Changes {
-    /// Without any changes.
+impl ChangeTracker {
+    /// Creates an empty tracker.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TrackerState> {
         self.state.lock()
     }
 
-    fn note(&self, id: ChunkId, change: Change) {
+    fn record(&self, id: ChunkId, change: Change) {
         let mut state = self.state();
-        if let Some(watched) = &mut state.watched {
-            watched.insert(id, change.clone());
+        if let Some(page_changes) = &mut state.page_changes {
+            page_changes.insert(id, change.clone());
         }
-        let latest = &mut state.latest.0;
+        let recent = &mut state.recent.0;
         match change {
-            Change::Added(_) | Change::Replaced(..) => drop(latest.put(id, true)),
-            Change::Removed | Change::SetAside(_) => drop(latest.put(id, false)),
-            Change::Deleted => drop(latest.pop(&id)),
+            Change::Added(_) | Change::Replaced(..) => drop(recent.put(id, true)),
+            Change::Removed | Change::Quarantined(_) => drop(recent.put(id, false)),
+            Change::Deleted => drop(recent.pop(&id)),
         }
-        let news = state
-            .open
+        let merged = state
+            .pending
             .get(&id)
-            .map_or(change.clone(), |open| open.then(change));
-        state.open.insert(id, news);
-        if state.open.len() > OPEN_MAX
+            .map_or(change.clone(), |open| open.merge(change));
+        state.pending.insert(id, merged);
+        if state.pending.len() > PENDING_MAX
             || state
-                .watched
+                .page_changes
                 .as_ref()
-                .is_some_and(|watched| watched.len() > OPEN_MAX)
+                .is_some_and(|page_changes| page_changes.len() > PENDING_MAX)
         {
-            state.open.clear();
-            state.watched = None;
+            state.pending.clear();
+            state.page_changes = None;
             state.overflowed = true;
         }
     }
 
-    /// Notes that a chunk was stored.
-    pub fn added(&self, held: Held) {
-        self.note(held.id, Change::Added(held));
+    /// Records that a chunk was stored.
+    pub fn record_added(&self, entry: ChunkEntry) {
+        self.record(entry.id, Change::Added(entry));
     }
 
-    /// Notes that a chunk is gone or was never here.
-    pub fn removed(&self, id: ChunkId) {
-        self.note(id, Change::Removed);
+    /// Records that a chunk is missing.
+    pub fn record_removed(&self, id: ChunkId) {
+        self.record(id, Change::Removed);
     }
 
-    /// Drops the reports of missing chunks that were not sent yet, because a disk is back that may have them.
-    pub fn drop_unsent_losses(&self) {
+    /// Discards unsent reports of missing chunks, because a volume that may have them is back
+    /// online.
+    pub fn discard_unsent_losses(&self) {
         self.state()
-            .open
+            .pending
             .retain(|_, change| *change != Change::Removed);
     }
 
-    /// The chunks that were stored or lost last, except those that were deleted on an order.
+    /// Returns the recently stored or lost chunks, except those deleted on a command.
     #[must_use]
-    pub fn latest(&self) -> Vec<ChunkId> {
-        self.state().latest.0.iter().map(|(id, _)| *id).collect()
+    pub fn recent_chunks(&self) -> Vec<ChunkId> {
+        self.state().recent.0.iter().map(|(id, _)| *id).collect()
     }
 
-    /// Those of [`Changes::latest`] that were lost.
+    /// Returns the subset of [`ChangeTracker::recent_chunks`] that was lost.
     #[must_use]
-    pub fn latest_lost(&self) -> Vec<ChunkId> {
+    pub fn recently_lost(&self) -> Vec<ChunkId> {
         self.state()
-            .latest
+            .recent
             .0
             .iter()
             .filter(|(_, is_here)| !**is_here)
@@ -209,72 +213,73 @@ impl Changes {
             .collect()
     }
 
-    /// Notes that chunks were deleted on an order from metadata, and triggers a heartbeat.
-    pub fn deleted(&self, ids: &[ChunkId]) {
+    /// Records chunks deleted on a command from the leader, and triggers a heartbeat.
+    pub fn record_deleted(&self, ids: &[ChunkId]) {
         for id in ids {
-            self.note(*id, Change::Deleted);
+            self.record(*id, Change::Deleted);
         }
         self.wake.notify_one();
     }
 
-    /// Notes that a bad copy was set aside, and triggers a heartbeat.
-    pub fn set_aside(&self, copy: BadCopy) {
-        self.note(copy.id, Change::SetAside(Arc::new(copy)));
+    /// Records a quarantined replica and triggers a heartbeat.
+    pub fn record_quarantined(&self, replica: CorruptReplica) {
+        self.record(replica.id, Change::Quarantined(Arc::new(replica)));
         self.wake.notify_one();
     }
 
-    /// Notes an event of a disk, and triggers a heartbeat.
-    pub fn notice(&self, notice: DiskNotice) {
+    /// Records a disk event and triggers a heartbeat.
+    pub fn record_event(&self, event: DiskEvent) {
         let mut state = self.state();
-        if state.notices.len() >= NOTICES_MAX {
-            state.notices.remove(0);
+        if state.events.len() >= EVENTS_MAX {
+            state.events.remove(0);
         }
-        state.notices.push(notice);
+        state.events.push(event);
         drop(state);
         self.wake.notify_one();
     }
 
-    /// Asks for a full inventory, because no difference describes what has changed. Triggers a heartbeat.
-    pub fn want_inventory(&self) {
-        self.state().inventory_due = true;
+    /// Requests a full chunk report, for changes that an incremental report cannot describe.
+    /// Triggers a heartbeat.
+    pub fn request_full_report(&self) {
+        self.state().full_report_due = true;
         self.wake.notify_one();
     }
 
-    /// Restores the request for an inventory after a failed heartbeat.
-    pub fn keep_inventory_due(&self) {
-        self.state().inventory_due = true;
+    /// Restores the request for a full chunk report after a failed heartbeat.
+    pub fn restore_full_report_due(&self) {
+        self.state().full_report_due = true;
     }
 
-    /// Whether an inventory was requested since the last call.
+    /// Returns whether a full chunk report was requested since the last call.
     #[must_use]
-    pub fn take_inventory_due(&self) -> bool {
-        mem::take(&mut self.state().inventory_due)
+    pub fn take_full_report_due(&self) -> bool {
+        mem::take(&mut self.state().full_report_due)
     }
 
-    /// Notes that a peer could not be reached, and triggers a heartbeat. Returns whether this is new since the last
-    /// heartbeat.
-    pub fn unreachable(&self, node: NodeId) -> bool {
+    /// Records an unreachable peer. If it was not recorded since the last heartbeat, triggers a
+    /// heartbeat and returns `true`.
+    pub fn record_unreachable(&self, node: NodeId) -> bool {
         let mut state = self.state();
-        let news = state.unreachable.len() < UNREACHABLE_MAX && state.unreachable.insert(node);
+        let is_new = state.unreachable.len() < UNREACHABLE_MAX && state.unreachable.insert(node);
         drop(state);
-        if news {
+        if is_new {
             self.wake.notify_one();
         }
-        news
+        is_new
     }
 
     /// Restores an unreachable peer after a failed heartbeat.
-    pub fn keep_unreachable(&self, node: NodeId) {
+    pub fn restore_unreachable(&self, node: NodeId) {
         self.state().unreachable.insert(node);
     }
 
-    /// Notes that copies were verified at the request of metadata, and triggers a heartbeat.
-    pub fn confirmed(&self, ids: Vec<ChunkId>) {
+    /// Records replicas verified at the leader's request, and triggers a heartbeat.
+    pub fn record_confirmed(&self, ids: Vec<ChunkId>) {
         self.state().confirmed.extend(ids);
         self.wake.notify_one();
     }
 
-    /// The copies confirmed since the last call.
+    /// Returns the replicas confirmed since the last call.
     #[must_use]
     pub fn take_confirmed(&self) -> Vec<ChunkId> {
         mem::take(&mut self.state().confirmed)
@@ -290,92 +295,94 @@ impl Changes {
         self.wake.notified().await;
     }
 
-    /// The difference to send now: the previous one if it was not acknowledged, or else a new one with the first open
-    /// changes in id order.
+    /// Returns the report to send: the previous one if it is unacknowledged, otherwise a new one
+    /// with the first pending changes in id order.
     #[must_use]
-    pub fn difference(&self) -> Difference {
+    pub fn next_report(&self) -> IncrementalReport {
         let mut state = self.state();
-        if state.sent.is_empty() && !(state.open.is_empty() && state.notices.is_empty()) {
-            let notices = mem::take(&mut state.notices);
-            let mut difference = Difference {
+        if state.sent.is_empty() && !(state.pending.is_empty() && state.events.is_empty()) {
+            let events = mem::take(&mut state.events);
+            let mut report = IncrementalReport {
                 seq: state.sent.seq + 1,
-                notices,
-                ..Difference::default()
+                events,
+                ..IncrementalReport::default()
             };
-            let rest = match state.open.keys().nth(DIFFERENCE_MAX).copied() {
-                Some(id) => state.open.split_off(&id),
+            let rest = match state.pending.keys().nth(REPORT_CHANGES_MAX).copied() {
+                Some(id) => state.pending.split_off(&id),
                 None => BTreeMap::new(),
             };
-            for (id, change) in mem::replace(&mut state.open, rest) {
+            for (id, change) in mem::replace(&mut state.pending, rest) {
                 match change {
-                    Change::Added(held) => difference.added.push(held),
-                    Change::Removed => difference.removed.push(id),
-                    Change::Deleted => difference.deleted.push(id),
-                    Change::SetAside(copy) => difference.set_aside.push(copy),
-                    Change::Replaced(copy, held) => {
-                        difference.set_aside.push(copy);
-                        difference.added.push(held);
+                    Change::Added(entry) => report.added.push(entry),
+                    Change::Removed => report.removed.push(id),
+                    Change::Deleted => report.deleted.push(id),
+                    Change::Quarantined(replica) => report.quarantined.push(replica),
+                    Change::Replaced(replica, entry) => {
+                        report.quarantined.push(replica);
+                        report.added.push(entry);
                     }
                 }
             }
-            state.sent = difference;
+            state.sent = report;
         }
         state.sent.clone()
     }
 
-    /// Notes that metadata has processed the difference with this number.
-    pub fn acknowledged(&self, seq: u64) {
+    /// Records that the leader has processed the report with sequence number `seq`.
+    pub fn acknowledge(&self, seq: u64) {
         let mut state = self.state();
         if seq == state.sent.seq && !state.sent.is_empty() {
-            state.sent = Difference {
+            state.sent = IncrementalReport {
                 seq,
-                ..Difference::default()
+                ..IncrementalReport::default()
             };
-            if state.open.len() > DIFFERENCE_MAX || !state.notices.is_empty() {
+            if state.pending.len() > REPORT_CHANGES_MAX || !state.events.is_empty() {
                 drop(state);
                 self.wake.notify_one();
             }
         }
     }
 
-    /// Starts to record changes, because a page of the inventory is about to be read.
-    pub fn watch(&self) {
-        self.state().watched = Some(BTreeMap::new());
+    /// Starts tracking changes for a full-report page that is about to be listed.
+    pub fn start_page(&self) {
+        self.state().page_changes = Some(BTreeMap::new());
     }
 
-    /// Stops recording changes: no page is being read or waits to be sent.
-    pub fn unwatch(&self) {
-        self.state().watched = None;
+    /// Stops tracking changes for a full-report page.
+    pub fn end_page(&self) {
+        self.state().page_changes = None;
     }
 
-    /// Updates the page that was read since [`Changes::watch`] with the changes made meanwhile. To be called after the
-    /// difference of the same heartbeat was taken, so that metadata may apply the two in any order.
-    pub fn adjust(&self, page: &mut Page, after: Option<ChunkId>) {
+    /// Applies the changes made since [`ChangeTracker::start_page`] to `page`.
+    ///
+    /// Call this after taking the incremental report of the same heartbeat, so that the leader can
+    /// apply the two in either order.
+    pub fn update_page(&self, page: &mut ChunkPage, after: Option<ChunkId>) {
         let state = self.state();
-        let Some(watched) = &state.watched else {
+        let Some(page_changes) = &state.page_changes else {
             return;
         };
         let end = if page.last {
             None
         } else {
-            page.chunks.last().map(|held| held.id)
+            page.chunks.last().map(|entry| entry.id)
         };
-        page.chunks.retain(|held| !watched.contains_key(&held.id));
+        page.chunks.retain(|entry| !page_changes.contains_key(&entry.id));
         let in_range =
             |id: ChunkId| after.is_none_or(|after| id > after) && end.is_none_or(|end| id <= end);
         page.chunks
-            .extend(watched.iter().filter_map(|(id, change)| match change {
-                Change::Added(held) if in_range(*id) => Some(*held),
+            .extend(page_changes.iter().filter_map(|(id, change)| match change {
+                Change::Added(entry) if in_range(*id) => Some(*entry),
                 Change::Added(_)
                 | Change::Removed
                 | Change::Deleted
-                | Change::SetAside(_)
+                | Change::Quarantined(_)
                 | Change::Replaced(..) => None,
             }));
-        page.chunks.sort_unstable_by_key(|held| held.id);
+        page.chunks.sort_unstable_by_key(|entry| entry.id);
     }
 
-    /// The peers found unreachable since the last call.
+    /// Returns the peers found unreachable since the last call.
     #[must_use]
     pub fn take_unreachable(&self) -> Vec<NodeId> {
         mem::take(&mut self.state().unreachable)
@@ -383,7 +390,8 @@ impl Changes {
             .collect()
     }
 
-    /// Whether changes were dropped since the last call. Only a full inventory can replace them.
+    /// Returns whether changes were dropped since the last call. If so, a full chunk report is
+    /// required.
     #[must_use]
     pub fn take_overflow(&self) -> bool {
         mem::take(&mut self.state().overflowed)
@@ -392,12 +400,12 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileId, disk::DiskEvent};
+    use dfs_common::{FileId, disk_report::DiskEventKind};
 
     use super::*;
 
-    fn held(n: u8) -> Held {
-        Held {
+    fn entry(n: u8) -> ChunkEntry {
+        ChunkEntry {
             id: ChunkId([n; 32]),
             file_id: FileId([0; 16]),
             length: 1,
@@ -405,166 +413,166 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_repeated_until_it_is_acknowledged() {
-        let changes = Changes::new();
-        assert_eq!(changes.difference(), Difference::default());
-        changes.added(held(1));
-        let first = changes.difference();
-        assert_eq!((first.seq, &first.added[..]), (1, &[held(1)][..]));
-        changes.added(held(2));
-        changes.removed(held(1).id);
-        assert_eq!(changes.difference(), first);
-        changes.acknowledged(0);
-        assert_eq!(changes.difference(), first);
-        changes.acknowledged(1);
-        let second = changes.difference();
+    fn report_is_resent_until_acknowledged() {
+        let changes = ChangeTracker::new();
+        assert_eq!(changes.next_report(), IncrementalReport::default());
+        changes.record_added(entry(1));
+        let first = changes.next_report();
+        assert_eq!((first.seq, &first.added[..]), (1, &[entry(1)][..]));
+        changes.record_added(entry(2));
+        changes.record_removed(entry(1).id);
+        assert_eq!(changes.next_report(), first);
+        changes.acknowledge(0);
+        assert_eq!(changes.next_report(), first);
+        changes.acknowledge(1);
+        let second = changes.next_report();
         assert_eq!(
             (second.seq, &second.added[..], &second.removed[..]),
-            (2, &[held(2)][..], &[held(1).id][..])
+            (2, &[entry(2)][..], &[entry(1).id][..])
         );
-        changes.acknowledged(2);
+        changes.acknowledge(2);
         assert_eq!(
-            changes.difference(),
-            Difference {
+            changes.next_report(),
+            IncrementalReport {
                 seq: 2,
-                ..Difference::default()
+                ..IncrementalReport::default()
             }
         );
     }
 
     #[test]
     fn the_latest_change_of_a_chunk_wins() {
-        let changes = Changes::new();
-        changes.added(held(1));
-        changes.deleted(&[held(1).id]);
-        changes.removed(held(2).id);
-        changes.added(held(2));
-        let difference = changes.difference();
+        let changes = ChangeTracker::new();
+        changes.record_added(entry(1));
+        changes.record_deleted(&[entry(1).id]);
+        changes.record_removed(entry(2).id);
+        changes.record_added(entry(2));
+        let report = changes.next_report();
         assert_eq!(
-            (difference.added, difference.removed, difference.deleted),
-            (vec![held(2)], vec![], vec![held(1).id])
+            (report.added, report.removed, report.deleted),
+            (vec![entry(2)], vec![], vec![entry(1).id])
         );
     }
 
     #[test]
-    fn a_copy_that_was_set_aside_is_not_only_missing() {
-        let changes = Changes::new();
-        let copy = BadCopy {
-            id: held(1).id,
+    fn quarantine_is_not_overwritten_by_removal() {
+        let changes = ChangeTracker::new();
+        let replica = CorruptReplica {
+            id: entry(1).id,
             disk: Uuid([1; 16]),
             path: "/d".into(),
             reason: "bad".into(),
         };
-        changes.set_aside(copy.clone());
-        changes.removed(copy.id);
-        // The report is not lost either if a good copy is stored before the next heartbeat.
-        let copy = Arc::new(copy);
-        for (added, told) in [(false, vec![]), (true, vec![held(1)])] {
+        changes.record_quarantined(replica.clone());
+        changes.record_removed(replica.id);
+        // The report also survives if an intact replica is stored before the next heartbeat.
+        let replica = Arc::new(replica);
+        for (added, told) in [(false, vec![]), (true, vec![entry(1)])] {
             if added {
-                changes.set_aside((*copy).clone());
-                changes.added(held(1));
+                changes.record_quarantined((*replica).clone());
+                changes.record_added(entry(1));
             }
-            let difference = changes.difference();
+            let report = changes.next_report();
             assert_eq!(
-                (difference.set_aside, difference.removed),
-                (vec![copy.clone()], vec![])
+                (report.quarantined, report.removed),
+                (vec![replica.clone()], vec![])
             );
-            assert_eq!(difference.added, told);
-            changes.acknowledged(difference.seq);
+            assert_eq!(report.added, told);
+            changes.acknowledge(report.seq);
         }
     }
 
     #[test]
-    fn memory_is_bounded_by_a_full_inventory() {
-        let changes = Changes::new();
-        for n in 0..=OPEN_MAX as u64 {
+    fn overflow_drops_pending_changes() {
+        let changes = ChangeTracker::new();
+        for n in 0..=PENDING_MAX as u64 {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&n.to_be_bytes());
-            changes.removed(ChunkId(id));
+            changes.record_removed(ChunkId(id));
         }
         assert!(changes.take_overflow() && !changes.take_overflow());
-        assert_eq!(changes.difference().removed.len(), 0);
+        assert_eq!(changes.next_report().removed.len(), 0);
     }
 
     #[test]
-    fn what_changes_is_kept_for_a_page_only_while_there_is_one() {
-        let changes = Changes::new();
-        changes.watch();
-        changes.added(held(1));
-        changes.unwatch();
-        changes.added(held(2));
-        assert!(changes.state().watched.is_none());
-        // The record stays bounded while a page is being read, even if metadata acknowledges every difference.
-        changes.watch();
-        for n in 0..=OPEN_MAX as u64 {
+    fn page_tracking_is_bounded_and_ends_with_the_page() {
+        let changes = ChangeTracker::new();
+        changes.start_page();
+        changes.record_added(entry(1));
+        changes.end_page();
+        changes.record_added(entry(2));
+        assert!(changes.state().page_changes.is_none());
+        // Page tracking stays bounded even if the leader acknowledges every report.
+        changes.start_page();
+        for n in 0..=PENDING_MAX as u64 {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&n.to_be_bytes());
-            changes.removed(ChunkId(id));
-            changes.acknowledged(changes.difference().seq);
+            changes.record_removed(ChunkId(id));
+            changes.acknowledge(changes.next_report().seq);
         }
-        assert!(changes.take_overflow() && changes.state().watched.is_none());
+        assert!(changes.take_overflow() && changes.state().page_changes.is_none());
     }
 
     #[test]
-    fn losses_that_are_out_of_date_do_not_follow_the_notice_of_a_returned_disk() {
-        let changes = Changes::new();
-        changes.removed(held(1).id);
-        let sent = changes.difference();
-        changes.removed(held(2).id);
-        changes.added(held(3));
-        changes.drop_unsent_losses();
-        let notice = DiskNotice {
+    fn stale_losses_are_not_reported_after_volume_returns() {
+        let changes = ChangeTracker::new();
+        changes.record_removed(entry(1).id);
+        let sent = changes.next_report();
+        changes.record_removed(entry(2).id);
+        changes.record_added(entry(3));
+        changes.discard_unsent_losses();
+        let event = DiskEvent {
             id: Uuid([1; 16]),
             path: "/d".into(),
-            what: DiskEvent::Returned,
+            kind: DiskEventKind::Returned,
         };
-        changes.notice(notice.clone());
-        assert_eq!(changes.difference(), sent, "the notice comes after it");
-        changes.acknowledged(sent.seq);
-        let next = changes.difference();
+        changes.record_event(event.clone());
+        assert_eq!(changes.next_report(), sent, "the event goes into the next report");
+        changes.acknowledge(sent.seq);
+        let next = changes.next_report();
         assert_eq!(
-            (next.removed, next.added, next.notices),
-            (vec![], vec![held(3)], vec![notice])
+            (next.removed, next.added, next.events),
+            (vec![], vec![entry(3)], vec![event])
         );
         assert_eq!(
-            changes.latest_lost().len(),
+            changes.recently_lost().len(),
             2,
-            "the node looks for them again"
+            "lost chunks are still rechecked"
         );
     }
 
     #[test]
-    fn many_changes_go_in_parts() {
-        let changes = Changes::new();
-        for n in 0..=DIFFERENCE_MAX as u64 {
+    fn large_backlog_is_split_across_reports() {
+        let changes = ChangeTracker::new();
+        for n in 0..=REPORT_CHANGES_MAX as u64 {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&n.to_be_bytes());
-            changes.removed(ChunkId(id));
+            changes.record_removed(ChunkId(id));
         }
-        let first = changes.difference();
-        assert_eq!(first.removed.len(), DIFFERENCE_MAX);
-        changes.acknowledged(first.seq);
-        assert_eq!(changes.difference().removed.len(), 1);
+        let first = changes.next_report();
+        assert_eq!(first.removed.len(), REPORT_CHANGES_MAX);
+        changes.acknowledge(first.seq);
+        assert_eq!(changes.next_report().removed.len(), 1);
     }
 
     #[test]
-    fn a_page_agrees_with_what_changed_while_it_was_read() {
-        let changes = Changes::new();
-        changes.watch();
+    fn page_includes_concurrent_changes() {
+        let changes = ChangeTracker::new();
+        changes.start_page();
         for n in [1, 5, 7] {
-            changes.added(held(n));
+            changes.record_added(entry(n));
         }
-        changes.removed(held(4).id);
-        changes.acknowledged(changes.difference().seq);
-        let mut page = Page {
-            chunks: vec![held(2), held(4), held(5), held(6)],
+        changes.record_removed(entry(4).id);
+        changes.acknowledge(changes.next_report().seq);
+        let mut page = ChunkPage {
+            chunks: vec![entry(2), entry(4), entry(5), entry(6)],
             damaged: vec![],
             last: false,
         };
-        changes.adjust(&mut page, Some(held(1).id));
-        assert_eq!(page.chunks, [held(2), held(5), held(6)]);
+        changes.update_page(&mut page, Some(entry(1).id));
+        assert_eq!(page.chunks, [entry(2), entry(5), entry(6)]);
         page.last = true;
-        changes.adjust(&mut page, None);
-        assert_eq!(page.chunks, [held(1), held(2), held(5), held(6), held(7)]);
+        changes.update_page(&mut page, None);
+        assert_eq!(page.chunks, [entry(1), entry(2), entry(5), entry(6), entry(7)]);
     }
 }

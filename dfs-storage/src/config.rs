@@ -1,20 +1,20 @@
-//! The command line of `dfs-storage`: flag over environment over TOML file over default.
+//! Configuration of `dfs-storage`. Precedence: flag, environment variable, TOML file, default.
 
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_common::{
     config::{LogFormat, ParseError, parse},
-    units::{ByteSize, Span},
+    units::{ByteSize, HumanDuration},
 };
-use dfs_proto::transport::{check_address, check_own};
+use dfs_proto::transport::{check_address, check_listen_options};
 
-/// Most data directories of a node: more than a machine has disks.
+/// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
-/// Shortest time between two scrubs: those of an empty disk end at once.
+/// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// A storage node of dfs: keeps chunks on disk and copies them to other storage nodes.
+/// dfs storage node: stores chunks on local disks and replicates them to other storage nodes.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "dfs-storage", version)]
 pub struct Config {
@@ -35,7 +35,7 @@ pub struct Config {
     /// Address at which clients and other nodes reach this node [default: the listen address]
     #[arg(long, env = "DFS_STORAGE_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Directory for chunks, one for each disk; separate several with commas or repeat the option
+    /// Data directory, one per disk; separate several with commas or repeat the option
     #[arg(
         long,
         env = "DFS_STORAGE_DATA_DIR",
@@ -53,7 +53,7 @@ pub struct Config {
         value_name = "HOST:PORT,..."
     )]
     pub meta: Vec<String>,
-    /// Failure domain; the copies of a chunk are placed in different ones
+    /// Failure domain; the replicas of a chunk are placed in different racks
     #[arg(
         long,
         env = "DFS_STORAGE_RACK",
@@ -61,13 +61,13 @@ pub struct Config {
         value_name = "RACK"
     )]
     pub rack: String,
-    /// Maximum bytes of chunks to keep in each data directory [default: the size of the file system]
+    /// Maximum size of the chunks in each data directory [default: the size of the file system]
     #[arg(long, env = "DFS_STORAGE_CAPACITY", value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
     /// Bytes to leave free in each data directory [default: 1G or 1 % of the capacity, whichever is smaller]
     #[arg(long, env = "DFS_STORAGE_RESERVE", value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
-    /// Memory for chunk bytes in flight, at least 16M
+    /// Memory for chunk data in flight, at least 16M
     #[arg(
         long,
         env = "DFS_STORAGE_MEMORY",
@@ -75,76 +75,77 @@ pub struct Config {
         value_name = "SIZE"
     )]
     pub memory: ByteSize,
-    /// Threads for network and protocol; raise this only if one thread cannot keep up
+    /// Network threads; increase only if one thread is saturated
     #[arg(long, env = "DFS_STORAGE_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: u16,
-    /// Threads for disk work; most of them are usually waiting for a sync
+    /// Disk I/O threads; most of them are usually blocked in fsync
     #[arg(long, env = "DFS_STORAGE_BLOCKING_THREADS", default_value_t = 32, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub blocking_threads: u16,
-    /// Maximum repairs sent at once, even if `dfsctl repair limits` allows more; chunks with one copy left get the same
-    /// number again
+    /// Maximum concurrent outgoing repairs, even if `dfsctl repair limits` allows more; chunks with
+    /// one replica left have a separate allowance of the same size
     #[arg(long, env = "DFS_STORAGE_REPAIR_STREAMS", default_value_t = 64, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=256))]
     pub repair_streams: u16,
-    /// How long a transfer with a peer or client may make no progress before it is aborted
+    /// Abort a transfer with a peer or client that makes no progress for this long
     #[arg(
         long,
         env = "DFS_STORAGE_STALL_TIMEOUT",
         default_value = "10s",
         value_name = "TIME"
     )]
-    pub stall_timeout: Span,
-    /// Longest time to wait for an answer from a metadata node
+    pub stall_timeout: HumanDuration,
+    /// Timeout of one request to a metadata node
     #[arg(
         long,
         env = "DFS_STORAGE_RPC_TIMEOUT",
         default_value = "3s",
         value_name = "TIME"
     )]
-    pub rpc_timeout: Span,
-    /// First pause between attempts to reach metadata
+    pub rpc_timeout: HumanDuration,
+    /// Initial delay between retries of a metadata request
     #[arg(
         long,
         env = "DFS_STORAGE_BACKOFF_INITIAL",
         default_value = "100ms",
         value_name = "TIME"
     )]
-    pub backoff_initial: Span,
-    /// Longest pause between attempts to reach metadata
+    pub backoff_initial: HumanDuration,
+    /// Maximum delay between retries of a metadata request
     #[arg(
         long,
         env = "DFS_STORAGE_BACKOFF_MAX",
         default_value = "2s",
         value_name = "TIME"
     )]
-    pub backoff_max: Span,
-    /// Also check block checksums before sending data to readers, who always check them
+    pub backoff_max: HumanDuration,
+    /// Verify block checksums before sending data (clients always verify them)
     #[arg(long, env = "DFS_STORAGE_VERIFY_READS")]
     pub verify_reads: bool,
-    /// Time from the start of one scrub, which verifies every chunk, to the start of the next; 0: only on request
+    /// Time between the starts of two scrub passes, each of which verifies every chunk; 0 scrubs
+    /// only on request
     #[arg(
         long,
         env = "DFS_STORAGE_SCRUB_INTERVAL",
         default_value = "14d",
         value_name = "TIME"
     )]
-    pub scrub_interval: Span,
+    pub scrub_interval: HumanDuration,
     /// Scrub pause as a multiple of the average read time; shortened if the scrub would miss its interval
     #[arg(long, env = "DFS_STORAGE_SCRUB_TRANQUILITY", default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub scrub_tranquility: u16,
-    /// How long bad copies are kept in quarantine; longer while no good copy of the chunk is known
+    /// How long corrupt replicas stay in quarantine; extended while the chunk has no intact replica
     #[arg(
         long,
-        env = "DFS_STORAGE_QUARANTINE_KEEP",
+        env = "DFS_STORAGE_QUARANTINE_RETENTION",
         default_value = "30d",
         value_name = "TIME"
     )]
-    pub quarantine_keep: Span,
-    /// Maximum bytes of bad copies kept in the quarantine of each data directory; exceeded while no good copy of a
-    /// chunk is known
+    pub quarantine_retention: HumanDuration,
+    /// Maximum size of the quarantine in each data directory; exceeded for chunks that have no
+    /// intact replica
     #[arg(
         long,
         env = "DFS_STORAGE_QUARANTINE_SIZE",
@@ -152,9 +153,9 @@ pub struct Config {
         value_name = "SIZE"
     )]
     pub quarantine_size: ByteSize,
-    /// Address on which Prometheus can fetch metrics, as http://IP:PORT/metrics [default: none]
-    #[arg(long, env = "DFS_STORAGE_METRICS", value_name = "IP:PORT")]
-    pub metrics: Option<SocketAddr>,
+    /// Serve Prometheus metrics at http://IP:PORT/metrics [default: disabled]
+    #[arg(long, env = "DFS_STORAGE_METRICS_LISTEN", value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Log filter, in the syntax of the Rust crate tracing-subscriber
     #[arg(
         long,
@@ -177,17 +178,17 @@ fn default_listen() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], dfs_common::ports::STORAGE))
 }
 
-/// The command, for documentation and its tests.
+/// Returns the clap command, for generating and testing documentation.
 #[must_use]
 pub fn command() -> clap::Command {
     Config::command()
 }
 
 impl Config {
-    /// Reads the configuration from `args`, the environment and the file they name.
+    /// Reads the configuration from `args`, the environment and the configuration file.
     ///
     /// # Errors
-    /// A mistake, or a call for help; [`ParseError::exit`] tells the user.
+    /// An option is invalid, or help was requested. [`ParseError::exit`] prints the message.
     pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Self, ParseError> {
         let config = Self::from_arg_matches(&parse(command(), args)?)?;
         config
@@ -196,7 +197,7 @@ impl Config {
         Ok(config)
     }
 
-    /// The address that others use.
+    /// Returns the address advertised to clients and other nodes.
     #[must_use]
     pub fn advertised(&self) -> String {
         self.advertise
@@ -205,7 +206,7 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), String> {
-        check_own(self.listen, self.advertise.as_deref())?;
+        check_listen_options(self.listen, self.advertise.as_deref())?;
         for address in &self.meta {
             check_address(address).map_err(|error| format!("--meta: {error}"))?;
         }
@@ -213,22 +214,22 @@ impl Config {
             || self.data_dir.iter().any(|dir| dir.as_os_str().is_empty())
         {
             return Err(format!(
-                "--data-dir names 1 to {DATA_DIRS_MAX} directories, and none of them is empty"
+                "--data-dir requires 1 to {DATA_DIRS_MAX} non-empty paths"
             ));
         }
         if self.name.is_empty() || self.name.len() > 255 {
-            return Err("--name must have 1 to 255 bytes".into());
+            return Err("--name must be 1 to 255 bytes long".into());
         }
         if !(16 << 20..=64 << 30).contains(&self.memory.0) {
             return Err(format!(
-                "--memory {} is not between 16M and 64G",
+                "--memory must be between 16M and 64G, not {}",
                 self.memory
             ));
         }
         let interval = self.scrub_interval.0;
         if !interval.is_zero() && interval < SCRUB_INTERVAL_MIN {
             return Err(format!(
-                "--scrub-interval {} is neither 0 nor at least 1s",
+                "--scrub-interval must be 0 or at least 1s, not {}",
                 self.scrub_interval
             ));
         }
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_sound_and_has_defaults() {
+    fn command_is_valid_and_has_defaults() {
         command().debug_assert();
         let config = load(&[]).expect("good");
         assert_eq!(config.meta, ["a:1", "b:2"]);
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_option() {
         for (args, expected) in [
             (&["--listen", "0.0.0.0:4000"][..], "--advertise"),
             (&["--listen", "127.0.0.1:0"], "--listen 127.0.0.1:0"),
@@ -282,7 +283,7 @@ mod tests {
             (&["--scrub-interval", "500ms"], "--scrub-interval"),
             (&["--scrub-tranquility", "1001"], "--scrub-tranquility"),
             (&["--meta", "nonsense"], "--meta"),
-            (&["--metrics", "4010"], "--metrics"),
+            (&["--metrics-listen", "4010"], "--metrics-listen"),
         ] {
             let error = load(args).expect_err("refused");
             assert!(error.contains(expected), "{args:?}: {error}");

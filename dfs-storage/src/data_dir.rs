@@ -1,17 +1,16 @@
-//! A data directory: its identity, and the lock that reserves it for one process. [`crate::data_dirs`] combines the
-//! directories of a node.
+//! The data directory of one volume: its identity file, its lock and the health probe.
 //!
 //! ```text
-//! DIR/IDENTITY   TOML: kind, format, cluster, uuid, number and name of the node, uuid of the directory, epoch of the
-//!                metadata, and where the file system of each of the node's directories is mounted
-//! DIR/METADATA   last known addresses of the metadata nodes, one per line; only a help to find them again
+//! DIR/IDENTITY   TOML: kind, format, cluster id, node uuid, id and name, volume uuid,
+//!                metadata epoch, and the mount point of each of the node's volumes
+//! DIR/METADATA   last known addresses of the metadata nodes, one per line (a hint)
 //! DIR/LOCK       locked while a process uses the directory
-//! DIR/PROBE      written now and then, to test whether writing works
-//! DIR/chunks, DIR/tmp   see engine::disk
+//! DIR/PROBE      rewritten periodically to test that writes succeed
+//! DIR/chunks, DIR/tmp   see engine::file_per_chunk
 //! ```
 //!
-//! The uuid is written before the first registration. A node that dies between registration and stamp therefore
-//! registers again with the same uuid and gets the same number.
+//! The node uuid is written before the first registration. A node that crashes after registering
+//! but before saving its id therefore registers again with the same uuid and receives the same id.
 
 use std::{
     collections::BTreeMap,
@@ -22,21 +21,21 @@ use std::{
 
 use dfs_common::{
     ClusterId, NodeId, Uuid,
-    crash::{self, Point},
-    durable, limits,
+    failpoint::{self, Failpoint},
+    atomic_file, rlimit,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::engine::file_system;
+use crate::engine::statvfs;
 
 const IDENTITY: &str = "IDENTITY";
 const METADATA: &str = "METADATA";
-/// Written now and then, to test whether writing works.
+/// Rewritten periodically to test that writes succeed.
 const PROBE: &str = "PROBE";
 const KIND: &str = "storage";
 const FORMAT: u32 = 2;
-/// Files that a new directory may contain: those of an interrupted first start, what mkfs creates at the root of a file
-/// system, and files that were written late, while the disk was being unmounted.
+/// Entries allowed in a new directory: leftovers of an interrupted first start, `lost+found`, and
+/// files written to the mount point while the disk was being unmounted.
 const HARMLESS: [&str; 6] = [
     "LOCK",
     "IDENTITY",
@@ -46,9 +45,9 @@ const HARMLESS: [&str; 6] = [
     "SCRUB",
 ];
 
-/// Why a data directory cannot be used.
+/// An error that prevents the use of a data directory.
 #[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
+pub enum VolumeDirError {
     /// Another process uses it.
     #[error(
         "data directory {path} is in use by another process: stop that process, or give this one its own --data-dir"
@@ -78,75 +77,77 @@ pub enum DataDirError {
         /// What is there.
         kind: String,
     },
-    /// It is given more than once.
-    #[error("data directory {path} is given twice: each disk of a node has a directory of its own")]
-    Twice {
+    /// The directory is configured more than once.
+    #[error("data directory {path} is listed twice in --data-dir: list each directory once")]
+    Duplicate {
         /// The directory.
         path: PathBuf,
     },
-    /// It is an empty mount point: the disk of the node is not mounted.
+    /// The directory is an empty mount point: its disk is not mounted.
     #[error(
-        "data directory {path} is empty, and the disk that belongs at {mount} is not mounted now: mount it, and it is used (a new \
-         one after the next start). If the disk is gone for good, mount a new one there, or remove it from /etc/fstab and start the \
-         node once without this directory"
+        "data directory {path} is empty because no disk is mounted at {mount}: mount the disk \
+         (a new disk also requires a restart). If the disk is permanently lost, mount a new \
+         one there, or remove it from /etc/fstab and start the node once without this \
+         directory"
     )]
     NotMounted {
         /// The directory.
         path: PathBuf,
-        /// Where its file system belongs.
+        /// The expected mount point.
         mount: PathBuf,
     },
-    /// This process may not use it.
+    /// The process lacks permission to use the directory.
     #[error(
-        "data directory {path} cannot be used: {source}. Give it to the user that the node runs as (chown -R); if it is new, restart \
-         the node after that"
+        "cannot use data directory {path}: {source}. Change its owner to the user that runs \
+         the node (chown -R); if it is new, restart the node afterwards"
     )]
-    Denied {
+    PermissionDenied {
         /// The directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It belongs to a different node than the other directories of this process.
+    /// The directory belongs to a different node than the other configured directories.
     #[error(
-        "data directory {path} belongs to storage node {theirs}, {other} to {ours}: one process serves the directories of one node; \
-         take one of them out of --data-dir"
+        "data directory {path} belongs to storage node {theirs}, but {other} belongs to \
+         {ours}: remove one of them from --data-dir"
     )]
     OtherOwner {
         /// The directory.
         path: PathBuf,
         /// The directory that determined the identity of this node.
         other: PathBuf,
-        /// Name of this node in that directory.
+        /// Node name in `other`.
         ours: String,
-        /// Name of the node in this directory.
+        /// Node name in `path`.
         theirs: String,
     },
-    /// It is a copy of another directory.
+    /// The directory is a copy of another configured directory.
     #[error(
-        "data directory {path} is a copy of {other} (both are disk {disk}): take one of them out of --data-dir, and remove the \
-         copy: it is stale from the first change on"
+        "data directory {path} is a copy of {other} (both are disk {disk}): remove one of \
+         them from --data-dir and delete the copy, which becomes stale with the first write"
     )]
     Copied {
         /// The directory.
         path: PathBuf,
-        /// The other one.
+        /// The conflicting directory.
         other: PathBuf,
-        /// Their common identity.
+        /// The volume id that both have.
         disk: Uuid,
     },
-    /// It belongs to a different cluster than the other directories of this process.
+    /// The directory belongs to a different cluster than the other configured directories.
     #[error(
-        "data directory {path} belongs to cluster {theirs}, {other} to cluster {ours}: take one of them out of --data-dir"
+        "data directory {path} belongs to cluster {theirs}, but {other} belongs to cluster \
+         {ours}: remove one of them from --data-dir"
     )]
-    Mixed {
+    MixedClusters {
         /// The directory.
         path: PathBuf,
-        /// The other one.
+        /// The conflicting directory.
         other: PathBuf,
-        /// The cluster of the other one.
+        /// Cluster id in `other`.
         ours: String,
-        /// The cluster in the directory.
+        /// Cluster id in `path`.
         theirs: String,
     },
     /// It was written by another version of dfs.
@@ -159,42 +160,45 @@ pub enum DataDirError {
         /// Its format.
         format: u32,
     },
-    /// It belongs to another cluster.
+    /// The directory belongs to a different cluster than the metadata nodes.
     #[error(
-        "data directory {path} belongs to cluster {ours}, but the metadata nodes are of cluster {theirs}: check --meta, or \
-         give an empty --data-dir"
+        "data directory {path} belongs to cluster {ours}, but the metadata nodes belong to \
+         cluster {theirs}: check --meta, or use an empty --data-dir"
     )]
     OtherCluster {
         /// The directory.
         path: PathBuf,
-        /// The cluster it is stamped with.
+        /// Cluster id in the identity file.
         ours: String,
-        /// The cluster that was found.
+        /// Cluster id of the metadata nodes.
         theirs: String,
     },
-    /// The metadata that answers is older than the metadata that this node has seen.
+    /// The metadata nodes have an older epoch than the identity file.
     #[error(
-        "data directory {path} has seen metadata of epoch {ours}, the metadata nodes that answer are of epoch {theirs}: they were replaced when the cluster was restored or rescued. Stop them, and check --meta. If no other ones are left, a clock was wrong then: run `dfs-meta rescue --epoch-above {ours}` on one that is stopped"
+        "data directory {path} has metadata epoch {ours}, but the metadata nodes have epoch \
+         {theirs}: they were replaced by a restore or rescue. Stop them and check --meta. If \
+         there are no other metadata nodes, a clock was wrong during the restore: stop one \
+         and run `dfs-meta rescue --epoch-above {ours}` on it"
     )]
-    FormerMetadata {
+    StaleMetadata {
         /// The directory.
         path: PathBuf,
-        /// The epoch in the directory.
+        /// Epoch in the identity file.
         ours: u64,
-        /// The epoch of the metadata that answered.
+        /// Epoch of the metadata nodes.
         theirs: u64,
     },
-    /// Metadata knows the directory under another number.
+    /// The metadata leader assigned a different node id than the identity file has.
     #[error(
-        "data directory {path} is stamped as node {ours}, but metadata calls it node {theirs}: metadata was reset or the \
-         directory was copied; give an empty --data-dir"
+        "data directory {path} has node id {ours}, but the cluster assigned id {theirs}: the \
+         metadata was reset or the directory was copied; use an empty --data-dir"
     )]
     OtherNode {
         /// The directory.
         path: PathBuf,
-        /// The number in the directory.
+        /// Node id in the identity file.
         ours: NodeId,
-        /// The number given now.
+        /// Node id assigned by the leader.
         theirs: NodeId,
     },
     /// The identity file is malformed.
@@ -219,58 +223,58 @@ pub enum DataDirError {
     },
 }
 
-/// What is wrong with a directory in use.
+/// The reason that a health probe of a volume failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Trouble {
-    /// The directory is missing, was replaced, or is read-only. This does not pass by itself.
-    Gone(String),
-    /// There is no space to write, which is not a failure of the disk.
+pub enum ProbeError {
+    /// The directory is missing, was replaced, or is read-only. This condition is permanent.
+    Permanent(String),
+    /// The file system is full, which does not count as a disk failure.
     Full,
-    /// The process lacks descriptors or memory, which says nothing about the disk.
-    Unknown,
-    /// An error that may pass.
-    Error(String),
+    /// The process is out of file descriptors or memory, so the probe is inconclusive.
+    Inconclusive,
+    /// An I/O error that may be transient.
+    Transient(String),
 }
 
-impl Trouble {
-    pub(crate) fn of(error: &io::Error) -> Self {
+impl ProbeError {
+    pub(crate) fn classify(error: &io::Error) -> Self {
         match error.raw_os_error() {
-            _ if durable::is_full(error) => Self::Full,
-            Some(libc::EROFS) => Self::Gone("the file system is read-only".into()),
+            _ if atomic_file::is_full(error) => Self::Full,
+            Some(libc::EROFS) => Self::Permanent("the file system is read-only".into()),
             Some(libc::ENOENT | libc::ENOTDIR | libc::ENODEV | libc::ENXIO | libc::ESTALE) => {
-                Self::Gone(error.to_string())
+                Self::Permanent(error.to_string())
             }
-            _ if limits::is_reached(error) => Self::Unknown,
-            _ => Self::Error(error.to_string()),
+            _ if rlimit::is_resource_exhausted(error) => Self::Inconclusive,
+            _ => Self::Transient(error.to_string()),
         }
     }
 }
 
-/// The cluster and the number of a node, known after its first registration.
+/// The cluster and id of a node, known after its first registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Membership {
-    /// The cluster.
+pub struct NodeMembership {
+    /// Cluster id.
     pub cluster: ClusterId,
-    /// The number in it.
+    /// Node id within the cluster.
     pub node: NodeId,
-    /// Epoch of the cluster's metadata; grows when the metadata is restored or rescued.
+    /// Metadata epoch; increases when the metadata is restored or rescued.
     pub epoch: u64,
 }
 
-/// A data directory in use by this process.
+/// The locked and initialized data directory of a volume.
 #[derive(Debug)]
-pub struct DataDir {
+pub struct VolumeDir {
     path: PathBuf,
     uuid: Uuid,
-    disk: Uuid,
+    volume_id: Uuid,
     name: String,
-    membership: Option<Membership>,
-    mounts: Mounts,
-    _lock: durable::DirLock,
+    membership: Option<NodeMembership>,
+    mounts: MountPoints,
+    _lock: atomic_file::DirLock,
 }
 
 /// Maps each data directory of a node to the mount point of its file system.
-pub(crate) type Mounts = BTreeMap<String, String>;
+pub(crate) type MountPoints = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
@@ -285,7 +289,7 @@ struct IdentityFile {
     #[serde(default)]
     epoch: u64,
     #[serde(default)]
-    mounts: Mounts,
+    mounts: MountPoints,
 }
 
 #[derive(Deserialize)]
@@ -293,83 +297,84 @@ struct Kind {
     kind: Option<String>,
 }
 
-impl DataDir {
-    /// Takes the directory `path` into use. Creates and stamps it if it is new.
+impl VolumeDir {
+    /// Locks the directory `path`, creating and initializing it if it is new.
     ///
     /// # Errors
-    /// Why it cannot be used, and what to do about it.
-    pub fn open(path: &Path, name: &str) -> Result<Self, DataDirError> {
-        let claim = Claim::take(path)?;
-        let uuid = claim
-            .stamp
+    /// The directory cannot be used; the error says what to do.
+    pub fn open(path: &Path, name: &str) -> Result<Self, VolumeDirError> {
+        let locked = LockedDir::create(path)?;
+        let uuid = locked
+            .identity
             .as_ref()
-            .map_or_else(Uuid::random, |stamp| stamp.uuid);
-        let membership = claim.stamp.as_ref().and_then(|stamp| stamp.membership);
-        claim.into_dir(uuid, name, membership)
+            .map_or_else(Uuid::random, |identity| identity.uuid);
+        let membership = locked.identity.as_ref().and_then(|identity| identity.membership);
+        locked.into_dir(uuid, name, membership)
     }
 
-    /// Path of the directory.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The permanent identity of the node.
+    /// Returns the uuid of the node.
     #[must_use]
     pub fn uuid(&self) -> Uuid {
         self.uuid
     }
 
-    /// The permanent identity of the directory.
+    /// Returns the uuid of the volume.
     #[must_use]
-    pub fn disk(&self) -> Uuid {
-        self.disk
+    pub fn volume_id(&self) -> Uuid {
+        self.volume_id
     }
 
-    /// Cluster and number, if the node was registered before.
+    /// Returns the membership, if the node has registered before.
     #[must_use]
-    pub fn membership(&self) -> Option<Membership> {
+    pub fn membership(&self) -> Option<NodeMembership> {
         self.membership
     }
 
-    /// Adopts the membership that a registration returned.
+    /// Saves the membership that a registration returned.
     ///
     /// # Errors
-    /// It contradicts the stamp, or the stamp cannot be written.
-    pub fn join(&mut self, membership: Membership) -> Result<(), DataDirError> {
+    /// The membership conflicts with the identity file, or the file cannot be written.
+    pub fn save_membership(&mut self, membership: NodeMembership) -> Result<(), VolumeDirError> {
         match self.membership {
-            Some(ours) if ours.cluster != membership.cluster => Err(DataDirError::OtherCluster {
+            Some(ours) if ours.cluster != membership.cluster => Err(VolumeDirError::OtherCluster {
                 path: self.path.clone(),
                 ours: ours.cluster.to_string(),
                 theirs: membership.cluster.to_string(),
             }),
-            Some(ours) if ours.epoch > membership.epoch => Err(DataDirError::FormerMetadata {
+            Some(ours) if ours.epoch > membership.epoch => Err(VolumeDirError::StaleMetadata {
                 path: self.path.clone(),
                 ours: ours.epoch,
                 theirs: membership.epoch,
             }),
             Some(ours) if ours == membership => Ok(()),
-            Some(ours) if ours.epoch == membership.epoch => Err(DataDirError::OtherNode {
+            Some(ours) if ours.epoch == membership.epoch => Err(VolumeDirError::OtherNode {
                 path: self.path.clone(),
                 ours: ours.node,
                 theirs: membership.node,
             }),
-            // Restored metadata may not know a node that was added after the backup, and then gives it a new number.
+            // Restored metadata does not know a node that was added after the backup, and assigns
+            // it a new id.
             _ => {
-                self.stamp(Some(membership))?;
+                self.write_identity(Some(membership))?;
                 self.membership = Some(membership);
                 Ok(())
             }
         }
     }
 
-    fn stamp(&self, membership: Option<Membership>) -> Result<(), DataDirError> {
+    fn write_identity(&self, membership: Option<NodeMembership>) -> Result<(), VolumeDirError> {
         let path = self.path.join(IDENTITY);
         let file = IdentityFile {
             kind: KIND.into(),
             format: FORMAT,
             node_uuid: self.uuid.to_string(),
-            disk_uuid: Some(self.disk.to_string()),
+            disk_uuid: Some(self.volume_id.to_string()),
             name: self.name.clone(),
             cluster_id: membership.map(|m| m.cluster.to_string()),
             node_id: membership.map(|m| m.node.0),
@@ -384,8 +389,8 @@ impl DataDir {
         let Err(source) = write_file(&self.path, IDENTITY, text.as_bytes()) else {
             return Ok(());
         };
-        // Only the name or the mount points are outdated. A full disk must stay usable, so that it can be read and
-        // emptied.
+        // A full volume must remain usable for reads and deletes, so tolerate the failure if only
+        // the name or the mount points changed.
         let is_detail = toml::from_str(&present).is_ok_and(|present| {
             toml::to_string(&IdentityFile {
                 name: self.name.clone(),
@@ -395,10 +400,10 @@ impl DataDir {
             .is_ok_and(|present| present == text)
         });
         if is_detail {
-            tracing::warn!(path = %path.display(), error = %source, "cannot save the name and the mount points");
+            tracing::warn!(path = %path.display(), error = %source, "cannot save the node name and mount points");
             return Ok(());
         }
-        Err(DataDirError::Io {
+        Err(VolumeDirError::Io {
             action: "write",
             path,
             source,
@@ -406,10 +411,10 @@ impl DataDir {
     }
 }
 
-/// Last known addresses of the metadata nodes, read from the directory `dir`. Errors are ignored, because the
-/// configured addresses are known too.
+/// Reads the last known addresses of the metadata nodes from `dir`. Errors are ignored because the
+/// configured addresses are always available.
 #[must_use]
-pub fn metadata(dir: &Path) -> Vec<String> {
+pub fn load_meta_addresses(dir: &Path) -> Vec<String> {
     let text = fs::read_to_string(dir.join(METADATA)).unwrap_or_default();
     text.lines()
         .map(str::to_owned)
@@ -417,63 +422,65 @@ pub fn metadata(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Saves the addresses of the metadata nodes in the directory `dir`.
+/// Saves the addresses of the metadata nodes in `dir`.
 ///
 /// # Errors
-/// The disk failed.
-pub fn remember_metadata(dir: &Path, addresses: &[String]) -> Result<(), DataDirError> {
+/// The file cannot be written.
+pub fn save_meta_addresses(dir: &Path, addresses: &[String]) -> Result<(), VolumeDirError> {
     let text: String = addresses
         .iter()
         .map(|address| format!("{address}\n"))
         .collect();
-    write_file(dir, METADATA, text.as_bytes()).map_err(|source| DataDirError::Io {
+    write_file(dir, METADATA, text.as_bytes()).map_err(|source| VolumeDirError::Io {
         action: "write",
         path: dir.join(METADATA),
         source,
     })
 }
 
-/// Replaces a small file in the data directory `dir`, atomically and durably, even if the disk is full: the file that tests
-/// the disk makes room, and is written again by the next test.
+/// Atomically and durably replaces a small file in the data directory `dir`. If the disk is full,
+/// deletes the probe file to free a block; the next probe recreates it.
 ///
 /// # Errors
-/// The old file is still there then.
+/// The file cannot be written. The old content remains.
 pub(crate) fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let write = || durable::write_file(&dir.join(name), bytes);
+    let write = || atomic_file::write_file(&dir.join(name), bytes);
     match write() {
-        Err(error) if durable::is_full(&error) => {
-            durable::remove_file(&dir.join(PROBE)).and_then(|()| write())
+        Err(error) if atomic_file::is_full(&error) => {
+            atomic_file::remove_file(&dir.join(PROBE)).and_then(|()| write())
         }
         written => written,
     }
 }
 
-/// Checks that the directory `dir` still belongs to `disk` and is writable. With `write`, writes a file to find out.
+/// Checks that `dir` still contains the given volume and is not read-only. If `write` is set, also
+/// writes and syncs the probe file.
 ///
 /// # Errors
-/// What is wrong: see [`Trouble`].
-pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), Trouble> {
+/// See [`ProbeError`].
+pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), ProbeError> {
     let path = dir.join(IDENTITY);
-    let failed = |error: io::Error| Trouble::of(&error);
+    let failed = |error: io::Error| ProbeError::classify(&error);
     match read_identity(dir) {
-        Ok(Some(stamp)) if stamp.disk == Some(disk) => {}
-        Ok(Some(_)) => return Err(Trouble::Gone("another disk is in its place".into())),
+        Ok(Some(identity)) if identity.volume_id == Some(disk) => {}
+        Ok(Some(_)) => return Err(ProbeError::Permanent("a different disk is mounted in its place".into())),
         Ok(None) => {
-            return Err(Trouble::Gone(format!(
-                "{} is not there any more",
+            return Err(ProbeError::Permanent(format!(
+                "{} no longer exists",
                 path.display()
             )));
         }
-        Err(DataDirError::Io { source, .. }) => return Err(failed(source)),
-        Err(error) => return Err(Trouble::Gone(error.to_string())),
+        Err(VolumeDirError::Io { source, .. }) => return Err(failed(source)),
+        Err(error) => return Err(ProbeError::Permanent(error.to_string())),
     }
-    if file_system(dir).map_err(failed)?.f_flag & libc::ST_RDONLY != 0 {
-        return Err(Trouble::of(&io::Error::from_raw_os_error(libc::EROFS)));
+    if statvfs(dir).map_err(failed)?.f_flag & libc::ST_RDONLY != 0 {
+        return Err(ProbeError::classify(&io::Error::from_raw_os_error(libc::EROFS)));
     }
     if !write {
         return Ok(());
     }
-    // Through one descriptor, because another thread may remove the file to make room.
+    // Write and sync through one descriptor, because another thread may delete the file to free
+    // space.
     let write = |mut file: fs::File| {
         file.write_all(disk.to_string().as_bytes())
             .and_then(|()| file.sync_all())
@@ -484,17 +491,17 @@ pub fn probe(dir: &Path, disk: Uuid, write: bool) -> Result<(), Trouble> {
 }
 
 /// Refuses a directory with files but no identity, before anything is written to it.
-fn check_foreign(path: &Path) -> Result<(), DataDirError> {
+fn check_foreign(path: &Path) -> Result<(), VolumeDirError> {
     let identity = path.join(IDENTITY);
     // An identity that cannot be examined is there: the disk is damaged, not foreign.
-    if identity.try_exists().map_err(|source| DataDirError::Io {
+    if identity.try_exists().map_err(|source| VolumeDirError::Io {
         action: "look at",
         path: identity,
         source,
     })? {
         return Ok(());
     }
-    let failed = |source| DataDirError::Io {
+    let failed = |source| VolumeDirError::Io {
         action: "list data directory",
         path: path.into(),
         source,
@@ -502,7 +509,7 @@ fn check_foreign(path: &Path) -> Result<(), DataDirError> {
     for entry in fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         if !HARMLESS.iter().any(|harmless| name == *harmless) {
-            return Err(DataDirError::Foreign {
+            return Err(VolumeDirError::Foreign {
                 path: path.into(),
                 found: name.to_string_lossy().into_owned(),
             });
@@ -511,134 +518,135 @@ fn check_foreign(path: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// The identity stamped on a directory.
+/// The content of a volume's identity file.
 #[derive(Debug)]
-pub(crate) struct Stamp {
+pub(crate) struct VolumeIdentity {
     pub(crate) uuid: Uuid,
-    pub(crate) disk: Option<Uuid>,
+    pub(crate) volume_id: Option<Uuid>,
     pub(crate) name: String,
-    pub(crate) membership: Option<Membership>,
-    pub(crate) mounts: Mounts,
+    pub(crate) membership: Option<NodeMembership>,
+    pub(crate) mounts: MountPoints,
 }
 
-/// A locked directory and its stamp, which is `None` if the directory is new. Only the lock file has been written so
-/// far.
+/// A locked data directory and its identity, which is `None` for a new directory. Only the lock
+/// file has been written.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct LockedDir {
     pub(crate) path: PathBuf,
-    pub(crate) stamp: Option<Stamp>,
-    /// The mount points to write into its stamp.
-    pub(crate) mounts: Mounts,
-    lock: durable::DirLock,
+    pub(crate) identity: Option<VolumeIdentity>,
+    /// The mount points to write to the identity file.
+    pub(crate) mounts: MountPoints,
+    lock: atomic_file::DirLock,
 }
 
-impl Claim {
-    /// Locks `path`, and creates it if it does not exist.
+impl LockedDir {
+    /// Locks `path`, creating it if it does not exist.
     ///
     /// # Errors
-    /// Why it cannot be used, and what to do about it.
-    pub(crate) fn take(path: &Path) -> Result<Self, DataDirError> {
-        let failed = |source| DataDirError::Io {
+    /// The directory cannot be used; the error says what to do.
+    pub(crate) fn create(path: &Path) -> Result<Self, VolumeDirError> {
+        let failed = |source| VolumeDirError::Io {
             action: "create data directory",
             path: path.into(),
             source,
         };
-        durable::create_dir_all(path).map_err(failed)?;
-        Self::take_present(path)
+        atomic_file::create_dir_all(path).map_err(failed)?;
+        Self::open(path)
     }
 
     /// Locks `path`, which must exist.
     ///
     /// # Errors
-    /// As [`Claim::take`].
-    pub(crate) fn take_present(path: &Path) -> Result<Self, DataDirError> {
-        let failed = |source| DataDirError::Io {
+    /// See [`LockedDir::create`].
+    pub(crate) fn open(path: &Path) -> Result<Self, VolumeDirError> {
+        let failed = |source| VolumeDirError::Io {
             action: "lock data directory",
             path: path.into(),
             source,
         };
         check_foreign(path)?;
-        let lock = durable::lock_dir(path).map_err(failed)?;
-        let lock = lock.ok_or_else(|| DataDirError::Locked { path: path.into() })?;
-        let not_private = |source| DataDirError::Io {
+        let lock = atomic_file::lock_dir(path).map_err(failed)?;
+        let lock = lock.ok_or_else(|| VolumeDirError::Locked { path: path.into() })?;
+        let not_private = |source| VolumeDirError::Io {
             action: "set mode 0700 on",
             path: path.into(),
             source,
         };
-        durable::make_private(path).map_err(not_private)?;
-        let stamp = read_identity(path)?;
-        let mounts = stamp
+        atomic_file::make_private(path).map_err(not_private)?;
+        let identity = read_identity(path)?;
+        let mounts = identity
             .as_ref()
-            .map(|stamp| stamp.mounts.clone())
+            .map(|identity| identity.mounts.clone())
             .unwrap_or_default();
         Ok(Self {
             path: path.into(),
-            stamp,
+            identity,
             mounts,
             lock,
         })
     }
 
-    /// Takes the directory into use for the node `uuid`.
+    /// Writes the identity file for the node `uuid`.
     ///
     /// # Errors
-    /// It cannot be stamped.
+    /// The identity file cannot be written.
     pub(crate) fn into_dir(
         self,
         uuid: Uuid,
         name: &str,
-        membership: Option<Membership>,
-    ) -> Result<DataDir, DataDirError> {
-        // A process that started before the metadata was restored may still have the old epoch. It must not overwrite a
-        // later one.
-        let is_later = |seen: &Membership| {
+        membership: Option<NodeMembership>,
+    ) -> Result<VolumeDir, VolumeDirError> {
+        // A process that started before a metadata restore may still have the old epoch, and must
+        // not overwrite a newer one.
+        let is_later = |seen: &NodeMembership| {
             membership
                 .is_some_and(|given| seen.cluster == given.cluster && seen.epoch > given.epoch)
         };
-        let seen = self.stamp.as_ref().and_then(|stamp| stamp.membership);
+        let seen = self.identity.as_ref().and_then(|identity| identity.membership);
         let membership = seen.filter(is_later).or(membership);
         let disk = self
-            .stamp
-            .and_then(|stamp| stamp.disk)
+            .identity
+            .and_then(|identity| identity.volume_id)
             .unwrap_or_else(Uuid::random);
-        let dir = DataDir {
+        let dir = VolumeDir {
             path: self.path,
             uuid,
-            disk,
+            volume_id: disk,
             name: name.into(),
             membership,
             mounts: self.mounts,
             _lock: self.lock,
         };
-        dir.stamp(membership)?;
-        crash::point(Point::IdentityStamped);
+        dir.write_identity(membership)?;
+        failpoint::hit(Failpoint::IdentityWritten);
         Ok(dir)
     }
 }
 
-/// Reads whose directory `path` is, without writing anything to it. `None` if nobody has used it yet.
+/// Reads the identity of `path` without writing to the directory. Returns `None` for a new
+/// directory.
 ///
 /// # Errors
-/// It has other files, or its identity cannot be read.
-pub(crate) fn identify(path: &Path) -> Result<Option<Stamp>, DataDirError> {
+/// The directory contains foreign files, or its identity file cannot be read.
+pub(crate) fn identify(path: &Path) -> Result<Option<VolumeIdentity>, VolumeDirError> {
     check_foreign(path)?;
     read_identity(path)
 }
 
-fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
+fn read_identity(dir: &Path) -> Result<Option<VolumeIdentity>, VolumeDirError> {
     let path = dir.join(IDENTITY);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => {
-            return Err(DataDirError::Io {
+            return Err(VolumeDirError::Io {
                 action: "read",
                 path,
                 source,
             });
         }
     };
-    let damaged = |reason: String| DataDirError::Damaged {
+    let damaged = |reason: String| VolumeDirError::Damaged {
         path: path.clone(),
         reason,
     };
@@ -647,7 +655,7 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
     match kind.kind {
         Some(kind) if kind == KIND => {}
         Some(kind) => {
-            return Err(DataDirError::OtherKind {
+            return Err(VolumeDirError::OtherKind {
                 path: dir.into(),
                 kind,
             });
@@ -656,7 +664,7 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
     }
     let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.message().into()))?;
     if file.format != FORMAT {
-        return Err(DataDirError::Format {
+        return Err(VolumeDirError::Format {
             path: dir.into(),
             format: file.format,
         });
@@ -673,7 +681,7 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
     let membership = match (file.cluster_id, file.node_id) {
         (Some(cluster), Some(node)) => {
             let cluster = cluster.parse().map_err(|e| damaged(format!("{e}")))?;
-            Some(Membership {
+            Some(NodeMembership {
                 cluster,
                 node: NodeId(node),
                 epoch: file.epoch,
@@ -682,13 +690,13 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
         (None, None) => None,
         _ => {
             return Err(damaged(
-                "cluster without node or node without cluster".into(),
+                "cluster_id and node_id must be set together".into(),
             ));
         }
     };
-    Ok(Some(Stamp {
+    Ok(Some(VolumeIdentity {
         uuid,
-        disk,
+        volume_id: disk,
         name: file.name,
         membership,
         mounts: file.mounts,
@@ -699,77 +707,77 @@ fn read_identity(dir: &Path) -> Result<Option<Stamp>, DataDirError> {
 mod tests {
     use super::*;
 
-    const MEMBER: Membership = Membership {
+    const MEMBER: NodeMembership = NodeMembership {
         cluster: ClusterId([1; 16]),
         node: NodeId(4),
         epoch: 0,
     };
 
     #[test]
-    fn identity_survives_and_contradictions_are_refused() {
+    fn identity_persists_and_conflicts_are_rejected() {
         let tmp = tempfile::tempdir().expect("tmp");
         let path = tmp.path().join("a/b");
-        let mut dir = DataDir::open(&path, "storage-1").expect("fresh");
+        let mut dir = VolumeDir::open(&path, "storage-1").expect("fresh");
         let uuid = dir.uuid();
         assert_eq!(dir.membership(), None);
-        dir.join(MEMBER).expect("first");
+        dir.save_membership(MEMBER).expect("first");
         drop(dir);
-        let mut dir = DataDir::open(&path, "renamed").expect("again");
+        let mut dir = VolumeDir::open(&path, "renamed").expect("again");
         assert_eq!((dir.uuid(), dir.membership()), (uuid, Some(MEMBER)));
-        let other = Membership {
+        let other = NodeMembership {
             cluster: ClusterId([2; 16]),
             ..MEMBER
         };
         assert!(matches!(
-            dir.join(other),
-            Err(DataDirError::OtherCluster { .. })
+            dir.save_membership(other),
+            Err(VolumeDirError::OtherCluster { .. })
         ));
-        let other = Membership {
+        let other = NodeMembership {
             node: NodeId(5),
             ..MEMBER
         };
         assert!(matches!(
-            dir.join(other),
-            Err(DataDirError::OtherNode { .. })
+            dir.save_membership(other),
+            Err(VolumeDirError::OtherNode { .. })
         ));
         assert!(matches!(
-            DataDir::open(&path, "second"),
-            Err(DataDirError::Locked { .. })
+            VolumeDir::open(&path, "second"),
+            Err(VolumeDirError::Locked { .. })
         ));
-        // Restored metadata may assign another number; the old membership is refused from then on.
-        let restored = Membership {
+        // Restored metadata may assign a new id. The old membership is rejected afterwards.
+        let restored = NodeMembership {
             node: NodeId(9),
             epoch: 3,
             ..MEMBER
         };
-        dir.join(restored).expect("a later epoch");
+        dir.save_membership(restored).expect("a later epoch");
         assert!(matches!(
-            dir.join(MEMBER),
-            Err(DataDirError::FormerMetadata { .. })
+            dir.save_membership(MEMBER),
+            Err(VolumeDirError::StaleMetadata { .. })
         ));
-        remember_metadata(&path, &["h:1".into(), "nonsense".into(), "h:2".into()])
+        save_meta_addresses(&path, &["h:1".into(), "nonsense".into(), "h:2".into()])
             .expect("written");
         drop(dir);
-        let dir = DataDir::open(&path, "again").expect("again");
+        let dir = VolumeDir::open(&path, "again").expect("again");
         assert_eq!(
-            (dir.membership(), metadata(&path)),
+            (dir.membership(), load_meta_addresses(&path)),
             (Some(restored), vec!["h:1".to_owned(), "h:2".to_owned()])
         );
     }
 
     #[test]
-    fn foreign_directories_are_refused_untouched() {
+    fn foreign_directory_is_rejected_without_writes() {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::write(tmp.path().join("holiday.jpg"), b"x").expect("write");
         assert!(matches!(
-            DataDir::open(tmp.path(), "s"),
-            Err(DataDirError::Foreign { .. })
+            VolumeDir::open(tmp.path(), "s"),
+            Err(VolumeDirError::Foreign { .. })
         ));
         assert_eq!(fs::read_dir(tmp.path()).expect("list").count(), 1);
     }
 
     #[test]
-    fn other_kinds_and_damage_are_refused() {
+    fn wrong_kind_and_corrupt_identity_are_rejected() {
         for (text, expected) in [
             ("kind = \"meta\"\nraft_id = 1\n", "belongs to a meta node"),
             ("kind = 7", "damaged"),
@@ -785,7 +793,7 @@ mod tests {
         ] {
             let tmp = tempfile::tempdir().expect("tmp");
             fs::write(tmp.path().join(IDENTITY), text).expect("write");
-            let error = DataDir::open(tmp.path(), "s")
+            let error = VolumeDir::open(tmp.path(), "s")
                 .expect_err("refused")
                 .to_string();
             assert!(error.contains(expected), "{error}");
@@ -793,9 +801,9 @@ mod tests {
     }
 
     #[test]
-    fn the_root_of_a_file_system_is_fresh() {
+    fn lost_and_found_is_allowed_in_new_directory() {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::create_dir(tmp.path().join("lost+found")).expect("mkdir");
-        assert!(DataDir::open(tmp.path(), "s").is_ok());
+        assert!(VolumeDir::open(tmp.path(), "s").is_ok());
     }
 }

@@ -1,12 +1,13 @@
-//! All data directories of a node, and the check that they belong together.
+//! Opens all data directories of a node at startup and checks that they belong together.
 //!
-//! A node has one uuid, which is stamped on all its directories, and each directory has a uuid of its own. A new
-//! directory joins the node. The node does not start if a directory belongs to another node or cluster, is a copy of
-//! another one, or is in use elsewhere, because data would get mixed up. It does start if a directory is damaged, does
-//! not answer, or cannot be read or written, as long as another one identifies the node: a single disk may fail. The
-//! same applies to a disk that is not mounted. To recognize this, the directories remember where each of them was
-//! mounted; otherwise the empty mount point would be taken for a new disk. If no disk is mounted yet, or a disk is new,
-//! only `/etc/fstab` can tell.
+//! Every identity file contains the uuid of the node and the uuid of its volume. A new directory is
+//! added to the node. Startup fails if a directory belongs to another node or cluster, is a copy of
+//! another directory, or is locked, because data would be mixed up. A directory that is corrupt,
+//! hung, unreadable, unwritable or not mounted only takes its own volume offline, provided that
+//! another directory identifies the node.
+//!
+//! An empty mount point must not be mistaken for a new disk, so every identity file records the
+//! mount points of all volumes. If no disk is mounted, or a disk is new, `/etc/fstab` is consulted.
 
 use std::{
     fs, io,
@@ -18,107 +19,107 @@ use dfs_common::{Uuid, mount_table};
 
 use crate::{
     beside,
-    data_dir::{Claim, DataDir, DataDirError, Membership, Mounts, Stamp, metadata},
+    data_dir::{LockedDir, VolumeDir, VolumeDirError, NodeMembership, MountPoints, VolumeIdentity, load_meta_addresses},
 };
 
-/// The directories of a node, taken into use.
+/// The opened data directories of a node.
 #[derive(Debug)]
-pub struct DataDirs {
-    /// The permanent identity of the node.
+pub struct NodeDirs {
+    /// The uuid of the node.
     pub uuid: Uuid,
-    /// Cluster and number, if it was registered before.
-    pub membership: Option<Membership>,
-    /// The directories in the configured order; an error says why one cannot be used.
-    pub dirs: Vec<(PathBuf, Result<DataDir, DataDirError>)>,
+    /// The membership, if the node has registered before.
+    pub membership: Option<NodeMembership>,
+    /// The directories in configured order, each with the result of opening it.
+    pub dirs: Vec<(PathBuf, Result<VolumeDir, VolumeDirError>)>,
 }
 
-impl DataDirs {
-    /// Last known addresses of the metadata nodes.
+impl NodeDirs {
+    /// Returns the last known addresses of the metadata nodes.
     #[must_use]
-    pub fn metadata(&self) -> Vec<String> {
+    pub fn meta_addresses(&self) -> Vec<String> {
         let usable = self.dirs.iter().filter(|(_, dir)| dir.is_ok());
         usable
-            .map(|(path, _)| metadata(path))
+            .map(|(path, _)| load_meta_addresses(path))
             .find(|known| !known.is_empty())
             .unwrap_or_default()
     }
 
-    /// Takes the directories `paths` into use. Creates and stamps the new ones.
+    /// Opens the directories `paths`, creating and initializing new ones.
     ///
     /// # Errors
-    /// Why they cannot be used together, or why none of them can be used, and what to do about it.
-    pub fn open(paths: &[PathBuf], name: &str) -> Result<Self, DataDirError> {
-        Self::open_on(&Machine::read(), paths, name)
+    /// The directories conflict, or none of them can be used.
+    pub fn open(paths: &[PathBuf], name: &str) -> Result<Self, VolumeDirError> {
+        Self::open_on(&SystemMounts::read(), paths, name)
     }
 
-    fn open_on(machine: &Machine, paths: &[PathBuf], name: &str) -> Result<Self, DataDirError> {
-        // An error that prevents the start need not wait for a disk that hangs either.
-        let is_useful = |look: &Look| {
-            look.claim
+    fn open_on(system: &SystemMounts, paths: &[PathBuf], name: &str) -> Result<Self, VolumeDirError> {
+        // An error that aborts startup does not need to wait for a hung disk either.
+        let is_useful = |state: &DirState| {
+            state.locked
                 .as_ref()
                 .err()
-                .is_none_or(|error| !is_failure_of_disk(error))
+                .is_none_or(|error| !is_disk_failure(error))
         };
-        let looked = beside::each(paths.to_vec(), |path| Look::at(&path), is_useful, || 0);
-        let mut looks: Vec<(PathBuf, Look)> = paths
+        let probed = beside::map_with_timeout(paths.to_vec(), |path| DirState::probe(&path), is_useful, || 0);
+        let mut states: Vec<(PathBuf, DirState)> = paths
             .iter()
             .cloned()
-            .zip(looked.into_iter().zip(paths).map(Look::or_hung))
+            .zip(probed.into_iter().zip(paths).map(DirState::or_hung))
             .collect();
-        for (at, (path, look)) in looks.iter().enumerate() {
-            if looks[..at].iter().any(|(_, other)| other.real == look.real) {
-                return Err(DataDirError::Twice { path: path.clone() });
+        for (at, (path, state)) in states.iter().enumerate() {
+            if states[..at].iter().any(|(_, other)| other.canonical == state.canonical) {
+                return Err(VolumeDirError::Duplicate { path: path.clone() });
             }
         }
-        let mounts = remember_mounts(machine, &mut looks);
-        let mut claims: Vec<_> = looks
+        let mounts = check_mount_points(system, &mut states);
+        let mut locked_dirs: Vec<_> = states
             .into_iter()
-            .map(|(path, look)| (path, look.claim))
+            .map(|(path, state)| (path, state.locked))
             .collect();
-        if let Some(at) = claims
+        if let Some(at) = locked_dirs
             .iter()
-            .position(|(_, c)| c.as_ref().is_err_and(|error| !is_failure_of_disk(error)))
+            .position(|(_, c)| c.as_ref().is_err_and(|error| !is_disk_failure(error)))
         {
-            return Err(claims.swap_remove(at).1.expect_err("looked at above"));
+            return Err(locked_dirs.swap_remove(at).1.expect_err("position found an error"));
         }
-        claims
+        locked_dirs
             .iter_mut()
-            .filter_map(|(_, claim)| claim.as_mut().ok())
-            .for_each(|claim| claim.mounts = mounts.clone());
-        let Some((uuid, membership)) = agree(&claims)? else {
-            return Self::new_node(claims, name);
+            .filter_map(|(_, locked)| locked.as_mut().ok())
+            .for_each(|locked| locked.mounts = mounts.clone());
+        let Some((uuid, membership)) = common_identity(&locked_dirs)? else {
+            return Self::new_node(locked_dirs, name);
         };
         let owner = name.to_owned();
-        let stamp = move |(_, claim): (PathBuf, Result<Claim, DataDirError>)| {
-            claim?.into_dir(uuid, &owner, membership)
+        let identity = move |(_, locked): (PathBuf, Result<LockedDir, VolumeDirError>)| {
+            locked?.into_dir(uuid, &owner, membership)
         };
-        let stamped = beside::each(claims, stamp, Result::is_ok, || 0);
+        let identified = beside::map_with_timeout(locked_dirs, identity, Result::is_ok, || 0);
         let dirs = paths
             .iter()
-            .zip(stamped)
-            .map(|(path, dir)| (path.clone(), dir.unwrap_or_else(|| Err(hung(path)))));
+            .zip(identified)
+            .map(|(path, dir)| (path.clone(), dir.unwrap_or_else(|| Err(hung_error(path)))));
         Self {
             uuid,
             membership,
             dirs: dirs.collect(),
         }
-        .with_one_that_works()
+        .require_usable_dir()
     }
 
-    /// Creates a new identity, because no directory has one. Fails if a directory cannot be read, because that one
-    /// might have the identity.
+    /// Creates a new node identity. Fails if any directory is unreadable, because that directory
+    /// might contain an existing identity.
     fn new_node(
-        claims: Vec<(PathBuf, Result<Claim, DataDirError>)>,
+        locked_dirs: Vec<(PathBuf, Result<LockedDir, VolumeDirError>)>,
         name: &str,
-    ) -> Result<Self, DataDirError> {
+    ) -> Result<Self, VolumeDirError> {
         let uuid = Uuid::random();
-        let claims = claims
+        let locked_dirs = locked_dirs
             .into_iter()
-            .map(|(path, claim)| Ok((path, claim?)))
+            .map(|(path, locked)| Ok((path, locked?)))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut dirs = Vec::with_capacity(claims.len());
-        for (path, claim) in claims {
-            dirs.push((path, Ok(claim.into_dir(uuid, name, None)?)));
+        let mut dirs = Vec::with_capacity(locked_dirs.len());
+        for (path, locked) in locked_dirs {
+            dirs.push((path, Ok(locked.into_dir(uuid, name, None)?)));
         }
         Ok(Self {
             uuid,
@@ -127,90 +128,90 @@ impl DataDirs {
         })
     }
 
-    fn with_one_that_works(mut self) -> Result<Self, DataDirError> {
+    fn require_usable_dir(mut self) -> Result<Self, VolumeDirError> {
         let works = self.dirs.iter().any(|(_, dir)| dir.is_ok());
         match self.dirs.iter().position(|(_, dir)| dir.is_err()) {
-            Some(at) if !works => Err(self.dirs.swap_remove(at).1.expect_err("no directory works")),
+            Some(at) if !works => Err(self.dirs.swap_remove(at).1.expect_err("position found an error")),
             _ => Ok(self),
         }
     }
 }
 
-/// The file systems of the machine.
+/// The configured and actual mount points of the machine.
 #[derive(Default)]
-struct Machine {
-    /// Where they belong, according to its administrator.
-    planned: Vec<PathBuf>,
-    /// Where there is one.
+struct SystemMounts {
+    /// Mount points listed in `/etc/fstab`.
+    configured: Vec<PathBuf>,
+    /// Mount points that are currently mounted.
     mounted: Vec<PathBuf>,
 }
 
-impl Machine {
+impl SystemMounts {
     fn read() -> Self {
         let Ok(mounts) = mount_table::read() else {
             return Self::default();
         };
         Self {
-            planned: mount_table::planned(),
+            configured: mount_table::fstab_mount_points(),
             mounted: mounts.into_iter().map(|mount| mount.path).collect(),
         }
     }
 
-    /// The mount point above `path` whose file system is missing. `now` is the mount point of the file system that `path` is
-    /// on.
-    fn missing_above(&self, path: &Path, real: &Path, now: Option<&Path>) -> Option<&PathBuf> {
+    /// Returns the configured mount point above `path` that is not mounted. `now` is the mount
+    /// point of the file system that currently contains `path`.
+    fn missing_above(&self, path: &Path, canonical: &Path, now: Option<&Path>) -> Option<&PathBuf> {
         let has_mount = |place: &Path| self.mounted.iter().any(|mounted| mounted == place);
-        self.planned
+        self.configured
             .iter()
             .filter(|place| place.parent().is_some())
             .find(|place| {
-                let is_above = path.starts_with(place) || real.starts_with(place);
+                let is_above = path.starts_with(place) || canonical.starts_with(place);
                 let at = fs::canonicalize(place).unwrap_or_else(|_| place.to_path_buf());
-                // What is mounted there, or further down, does not need another file system above it.
+                // A file system mounted at or below `place` does not depend on one above it.
                 let is_needed = now.is_none_or(|now| at != now && at.starts_with(now));
                 is_above && is_needed && !has_mount(place) && !has_mount(&at)
             })
     }
 }
 
-/// The state in which a directory was found.
-struct Look {
-    claim: Result<Claim, DataDirError>,
-    /// Its path without symbolic links and `..`, if it can be resolved.
-    real: PathBuf,
+/// The state of a data directory at startup.
+struct DirState {
+    locked: Result<LockedDir, VolumeDirError>,
+    /// The canonical path, or the configured path if it cannot be resolved.
+    canonical: PathBuf,
     /// Mount point of its file system, if it can be determined.
     mount: Option<PathBuf>,
 }
 
-impl Look {
-    fn at(path: &Path) -> Self {
-        let claim = Claim::take(path);
-        // A path that cannot be resolved cannot be used either, and `claim` has the better error message.
-        let real = fs::canonicalize(path).unwrap_or_else(|_| path.into());
-        let mount = mount_point(&real).ok();
-        Self { claim, real, mount }
+impl DirState {
+    fn probe(path: &Path) -> Self {
+        let locked = LockedDir::create(path);
+        // If the path cannot be resolved, locking has failed too, with a better error message.
+        let canonical = fs::canonicalize(path).unwrap_or_else(|_| path.into());
+        let mount = mount_point(&canonical).ok();
+        Self { locked, canonical, mount }
     }
 
-    fn or_hung((look, path): (Option<Self>, &PathBuf)) -> Self {
-        look.unwrap_or_else(|| Self {
-            claim: Err(hung(path)),
-            real: path.clone(),
+    fn or_hung((state, path): (Option<Self>, &PathBuf)) -> Self {
+        state.unwrap_or_else(|| Self {
+            locked: Err(hung_error(path)),
+            canonical: path.clone(),
             mount: None,
         })
     }
 }
 
-/// The error for a disk that hangs.
-pub(crate) fn hung(path: &Path) -> DataDirError {
-    let source = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
-    DataDirError::Io {
+/// Returns the error for a hung disk.
+pub(crate) fn hung_error(path: &Path) -> VolumeDirError {
+    let source = io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
+    VolumeDirError::Io {
         action: "open data directory",
         path: path.into(),
         source,
     }
 }
 
-/// The mount point of the file system of `path`.
+/// Returns the mount point of the file system that contains `path`.
 fn mount_point(path: &Path) -> io::Result<PathBuf> {
     let device = fs::metadata(path)?.dev();
     let mut top = path;
@@ -223,99 +224,99 @@ fn mount_point(path: &Path) -> io::Result<PathBuf> {
     Ok(top.into())
 }
 
-/// Refuses new directories whose own file system, known from the other stamps or from the plan of the machine, is not
-/// mounted now. Returns the mount points to write into the stamps.
-fn remember_mounts(machine: &Machine, looks: &mut [(PathBuf, Look)]) -> Mounts {
-    let stamps = looks
+/// Rejects new directories whose file system, according to the other identity files or
+/// `/etc/fstab`, is not mounted. Returns the mount points to write to the identity files.
+fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)]) -> MountPoints {
+    let stamps = states
         .iter()
-        .filter_map(|(_, look)| look.claim.as_ref().ok()?.stamp.as_ref());
-    let known: Mounts = stamps.flat_map(|stamp| stamp.mounts.clone()).collect();
-    let mut mounts = Mounts::new();
-    for (path, look) in looks {
+        .filter_map(|(_, state)| state.locked.as_ref().ok()?.identity.as_ref());
+    let known: MountPoints = stamps.flat_map(|identity| identity.mounts.clone()).collect();
+    let mut mounts = MountPoints::new();
+    for (path, state) in states {
         let key = path.to_string_lossy().into_owned();
         let was = known.get(&key).map(PathBuf::from);
-        // Mount points often belong to root, so they cannot be written while nothing is mounted there.
-        look.claim =
-            std::mem::replace(&mut look.claim, Err(hung(path))).map_err(|error| match error {
-                DataDirError::Io { source, .. }
+        // Mount points are often owned by root, so they are unwritable while nothing is mounted.
+        state.locked =
+            std::mem::replace(&mut state.locked, Err(hung_error(path))).map_err(|error| match error {
+                VolumeDirError::Io { source, .. }
                     if source.kind() == io::ErrorKind::PermissionDenied =>
                 {
-                    DataDirError::Denied {
+                    VolumeDirError::PermissionDenied {
                         path: path.clone(),
                         source,
                     }
                 }
                 error => error,
             });
-        let is_new = match &look.claim {
-            Ok(claim) => claim.stamp.is_none(),
-            Err(error) => matches!(error, DataDirError::Denied { .. }),
+        let is_new = match &state.locked {
+            Ok(locked) => locked.identity.is_none(),
+            Err(error) => matches!(error, VolumeDirError::PermissionDenied { .. }),
         };
         let is_missing = |was: &PathBuf| {
-            look.mount
+            state.mount
                 .as_ref()
                 .is_some_and(|now| now != was && was.starts_with(now))
         };
         let find_missing = || {
             was.clone().filter(is_missing).or_else(|| {
-                machine
-                    .missing_above(path, &look.real, look.mount.as_deref())
+                system
+                    .missing_above(path, &state.canonical, state.mount.as_deref())
                     .cloned()
             })
         };
         let mount = match is_new.then(find_missing).flatten() {
             Some(missing) => {
-                look.claim = Err(DataDirError::NotMounted {
+                state.locked = Err(VolumeDirError::NotMounted {
                     path: path.clone(),
                     mount: missing.clone(),
                 });
                 Some(missing)
             }
-            None => look.mount.clone().or(was),
+            None => state.mount.clone().or(was),
         };
         mounts.extend(mount.map(|mount| (key, mount.to_string_lossy().into_owned())));
     }
     mounts
 }
 
-/// The identity of the node according to the stamps, if they agree; `None` if there is no stamp.
-fn agree(
-    claims: &[(PathBuf, Result<Claim, DataDirError>)],
-) -> Result<Option<(Uuid, Option<Membership>)>, DataDirError> {
-    let stamped: Vec<(&Path, &Stamp)> = claims
+/// Returns the node identity on which all identity files agree, or `None` if there are none.
+fn common_identity(
+    locked_dirs: &[(PathBuf, Result<LockedDir, VolumeDirError>)],
+) -> Result<Option<(Uuid, Option<NodeMembership>)>, VolumeDirError> {
+    let identified: Vec<(&Path, &VolumeIdentity)> = locked_dirs
         .iter()
-        .filter_map(|(path, claim)| Some((path.as_path(), claim.as_ref().ok()?.stamp.as_ref()?)))
+        .filter_map(|(path, locked)| Some((path.as_path(), locked.as_ref().ok()?.identity.as_ref()?)))
         .collect();
-    let Some((first, owner)) = stamped.first() else {
+    let Some((first, owner)) = identified.first() else {
         return Ok(None);
     };
-    let mut membership: Option<(Membership, &Path)> = None;
-    for (at, (path, stamp)) in stamped.iter().enumerate() {
-        if stamp.uuid != owner.uuid {
+    let mut membership: Option<(NodeMembership, &Path)> = None;
+    for (at, (path, identity)) in identified.iter().enumerate() {
+        if identity.uuid != owner.uuid {
             let ours = owner.name.clone();
-            let theirs = stamp.name.clone();
-            return Err(DataDirError::OtherOwner {
+            let theirs = identity.name.clone();
+            return Err(VolumeDirError::OtherOwner {
                 path: path.into(),
                 other: first.into(),
                 ours,
                 theirs,
             });
         }
-        let twin = stamped[..at]
+        let twin = identified[..at]
             .iter()
-            .find(|(_, other)| stamp.disk.is_some() && other.disk == stamp.disk);
-        if let (Some((other, _)), Some(disk)) = (twin, stamp.disk) {
-            return Err(DataDirError::Copied {
+            .find(|(_, other)| identity.volume_id.is_some() && other.volume_id == identity.volume_id);
+        if let (Some((other, _)), Some(disk)) = (twin, identity.volume_id) {
+            return Err(VolumeDirError::Copied {
                 path: path.into(),
                 other: other.into(),
                 disk,
             });
         }
-        match (membership, stamp.membership) {
+        match (membership, identity.membership) {
             (Some((known, other)), Some(new)) if known.cluster != new.cluster => {
                 let ours = known.cluster.to_string();
                 let theirs = new.cluster.to_string();
-                return Err(DataDirError::Mixed {
+                return Err(VolumeDirError::MixedClusters {
                     path: path.into(),
                     other: other.into(),
                     ours,
@@ -323,13 +324,14 @@ fn agree(
                 });
             }
             (Some((known, _)), Some(new)) if known.epoch == new.epoch && known.node != new.node => {
-                return Err(DataDirError::OtherNode {
+                return Err(VolumeDirError::OtherNode {
                     path: path.into(),
                     ours: new.node,
                     theirs: known.node,
                 });
             }
-            // A directory that was absent during a restore has the older number, and is stamped again.
+            // A volume that was offline during a restore has the old node id. Its identity file is
+            // rewritten.
             (Some((known, _)), Some(new)) if known.epoch >= new.epoch => {}
             (_, Some(new)) => membership = Some((new, path)),
             (_, None) => {}
@@ -341,14 +343,14 @@ fn agree(
     )))
 }
 
-/// Whether the disk is the reason that a directory cannot be used, rather than its identity.
-fn is_failure_of_disk(error: &DataDirError) -> bool {
+/// Returns whether `error` is a disk failure rather than an identity conflict.
+fn is_disk_failure(error: &VolumeDirError) -> bool {
     matches!(
         error,
-        DataDirError::Io { .. }
-            | DataDirError::Denied { .. }
-            | DataDirError::Damaged { .. }
-            | DataDirError::NotMounted { .. }
+        VolumeDirError::Io { .. }
+            | VolumeDirError::PermissionDenied { .. }
+            | VolumeDirError::Damaged { .. }
+            | VolumeDirError::NotMounted { .. }
     )
 }
 
@@ -358,43 +360,43 @@ mod tests {
 
     use super::*;
 
-    const MEMBER: Membership = Membership {
+    const MEMBER: NodeMembership = NodeMembership {
         cluster: ClusterId([1; 16]),
         node: NodeId(4),
         epoch: 0,
     };
 
-    fn open(paths: &[PathBuf]) -> Result<DataDirs, DataDirError> {
-        DataDirs::open(paths, "storage-1")
+    fn open(paths: &[PathBuf]) -> Result<NodeDirs, VolumeDirError> {
+        NodeDirs::open(paths, "storage-1")
     }
 
-    fn joined(paths: &[PathBuf], membership: Membership) -> DataDirs {
+    fn joined(paths: &[PathBuf], membership: NodeMembership) -> NodeDirs {
         let mut dirs = open(paths).expect("opens");
         for (_, dir) in &mut dirs.dirs {
             dir.as_mut()
                 .expect("works")
-                .join(membership)
+                .save_membership(membership)
                 .expect("joins");
         }
         dirs
     }
 
     #[test]
-    fn a_directory_that_is_added_becomes_one_of_the_node() {
+    fn added_directory_inherits_node_identity() {
         let tmp = tempfile::tempdir().expect("tmp");
         let [a, b, c] = ["a", "b", "c"].map(|name| tmp.path().join(name));
         let dirs = joined(&[a.clone(), b.clone()], MEMBER);
         let ids: Vec<Uuid> = dirs
             .dirs
             .iter()
-            .map(|(_, dir)| dir.as_ref().expect("works").disk())
+            .map(|(_, dir)| dir.as_ref().expect("works").volume_id())
             .collect();
         assert_ne!(ids[0], ids[1]);
         let uuid = dirs.uuid;
         drop(dirs);
         let dirs = open(&[c.clone(), b.clone(), a.clone()]).expect("opens");
         assert_eq!((dirs.uuid, dirs.membership), (uuid, Some(MEMBER)));
-        assert_eq!(dirs.dirs[2].1.as_ref().expect("works").disk(), ids[0]);
+        assert_eq!(dirs.dirs[2].1.as_ref().expect("works").volume_id(), ids[0]);
         assert_eq!(
             dirs.dirs[0].1.as_ref().expect("works").membership(),
             Some(MEMBER)
@@ -404,12 +406,12 @@ mod tests {
         assert_eq!(open(&[c]).expect("opens").uuid, uuid);
         assert!(matches!(
             open(&[a.clone(), a.join("../a")]),
-            Err(DataDirError::Twice { .. })
+            Err(VolumeDirError::Duplicate { .. })
         ));
     }
 
     #[test]
-    fn an_empty_mount_point_is_no_new_disk() {
+    fn empty_mount_point_is_not_a_new_disk() {
         let tmp = tempfile::tempdir().expect("tmp");
         let [a, b] = ["a", "b"].map(|name| tmp.path().join(name));
         drop(joined(&[a.clone(), b.clone()], MEMBER));
@@ -425,90 +427,90 @@ mod tests {
         for _ in 0..2 {
             let dirs = open(&[a.clone(), b.clone()]).expect("opens");
             assert!(
-                matches!(dirs.dirs[1].1, Err(DataDirError::NotMounted { .. })),
+                matches!(dirs.dirs[1].1, Err(VolumeDirError::NotMounted { .. })),
                 "{dirs:?}"
             );
             assert!(dirs.dirs[0].1.is_ok() && !b.join("IDENTITY").exists());
         }
-        // Starting once without the directory tells the node that its disk is gone for good.
+        // Starting once without the directory drops its recorded mount point.
         drop(open(std::slice::from_ref(&a)).expect("opens"));
         assert!(open(&[a, b]).expect("opens").dirs[1].1.is_ok());
     }
 
     #[test]
-    fn a_node_whose_disks_are_all_missing_does_not_become_a_new_one() {
+    fn no_new_identity_when_all_disks_are_unmounted() {
         let tmp = tempfile::tempdir().expect("tmp");
         let paths = ["a", "b"].map(|name| tmp.path().join(name).join("dfs"));
         let planned: Vec<PathBuf> = ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
         let start = |mounted: &[PathBuf]| {
-            let machine = Machine {
-                planned: planned.clone(),
+            let system = SystemMounts {
+                configured: planned.clone(),
                 mounted: mounted.to_vec(),
             };
-            DataDirs::open_on(&machine, &paths, "storage-1")
+            NodeDirs::open_on(&system, &paths, "storage-1")
         };
         let error = start(&[]).expect_err("no disk is mounted");
-        assert!(matches!(error, DataDirError::NotMounted { .. }), "{error}");
+        assert!(matches!(error, VolumeDirError::NotMounted { .. }), "{error}");
         assert!(
             paths.iter().all(|path| !path.join("IDENTITY").exists()),
-            "nothing is stamped"
+            "no identity file is written"
         );
         let uuid = start(&planned).expect("opens").uuid;
         fs::remove_file(paths[1].join("IDENTITY")).expect("remove");
         let dirs = start(&planned[..2]).expect("opens");
         assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_ok());
         assert!(
-            matches!(dirs.dirs[1].1, Err(DataDirError::NotMounted { .. })),
+            matches!(dirs.dirs[1].1, Err(VolumeDirError::NotMounted { .. })),
             "{dirs:?}"
         );
 
-        let machine = Machine {
-            planned: vec!["/media/all".into()],
+        let system = SystemMounts {
+            configured: vec!["/media/all".into()],
             mounted: vec![],
         };
         let missing = |now: &str| {
             let path = Path::new("/media/all/disk/dfs");
-            machine
+            system
                 .missing_above(path, path, Some(Path::new(now)))
                 .is_some()
         };
         assert!(missing("/") && missing("/media"));
         assert!(
             !missing("/media/all/disk"),
-            "it has a file system of its own, which does not need the one above"
+            "a separate file system does not depend on the one above it"
         );
     }
 
     #[test]
-    fn a_mount_point_of_another_user_is_recognized_too() {
+    fn unwritable_mount_point_is_detected() {
         let path = PathBuf::from("/disk2");
         let find = |mounted: &[PathBuf]| {
             let source = io::ErrorKind::PermissionDenied.into();
-            let claim = Err(DataDirError::Io {
+            let locked = Err(VolumeDirError::Io {
                 action: "lock data directory",
                 path: path.clone(),
                 source,
             });
-            let machine = Machine {
-                planned: vec![path.clone()],
+            let system = SystemMounts {
+                configured: vec![path.clone()],
                 mounted: mounted.to_vec(),
             };
             let mount = Some(mounted.first().cloned().unwrap_or_else(|| "/".into()));
-            let mut looks = [(
+            let mut states = [(
                 path.clone(),
-                Look {
-                    claim,
-                    real: path.clone(),
+                DirState {
+                    locked,
+                    canonical: path.clone(),
                     mount,
                 },
             )];
-            remember_mounts(&machine, &mut looks);
-            let [(_, look)] = looks;
-            look.claim.expect_err("it cannot be used")
+            check_mount_points(&system, &mut states);
+            let [(_, state)] = states;
+            state.locked.expect_err("the directory is unusable")
         };
         let missing = find(&[]);
         assert!(
-            matches!(missing, DataDirError::NotMounted { .. }),
+            matches!(missing, VolumeDirError::NotMounted { .. }),
             "{missing}"
         );
         let denied = find(std::slice::from_ref(&path));
@@ -521,25 +523,25 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_belong_together_is_refused() {
+    fn conflicting_directories_are_rejected() {
         let tmp = tempfile::tempdir().expect("tmp");
-        let [a, b, c, copy] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
+        let [a, b, c, replica] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
         drop(joined(std::slice::from_ref(&a), MEMBER));
         drop(joined(std::slice::from_ref(&b), MEMBER));
         assert!(
-            matches!(open(&[a.clone(), b]), Err(DataDirError::OtherOwner { .. })),
-            "another node's"
+            matches!(open(&[a.clone(), b]), Err(VolumeDirError::OtherOwner { .. })),
+            "different node"
         );
-        fs::create_dir(&copy).expect("mkdir");
-        fs::copy(a.join("IDENTITY"), copy.join("IDENTITY")).expect("copy");
+        fs::create_dir(&replica).expect("mkdir");
+        fs::copy(a.join("IDENTITY"), replica.join("IDENTITY")).expect("copy");
         assert!(
             matches!(
-                open(&[a.clone(), copy.clone()]),
-                Err(DataDirError::Copied { .. })
+                open(&[a.clone(), replica.clone()]),
+                Err(VolumeDirError::Copied { .. })
             ),
-            "a copy"
+            "copied directory"
         );
-        let text = fs::read_to_string(copy.join("IDENTITY")).expect("read");
+        let text = fs::read_to_string(replica.join("IDENTITY")).expect("read");
         let other: String = text
             .lines()
             .filter(|line| !line.starts_with("disk_uuid"))
@@ -547,18 +549,18 @@ mod tests {
                 line.replace(&MEMBER.cluster.to_string(), &ClusterId([2; 16]).to_string()) + "\n"
             })
             .collect();
-        fs::write(copy.join("IDENTITY"), other).expect("write");
+        fs::write(replica.join("IDENTITY"), other).expect("write");
         assert!(
-            matches!(open(&[a.clone(), copy]), Err(DataDirError::Mixed { .. })),
-            "another cluster's"
+            matches!(open(&[a.clone(), replica]), Err(VolumeDirError::MixedClusters { .. })),
+            "different cluster"
         );
         fs::create_dir(&c).expect("mkdir");
         fs::write(c.join("holiday.jpg"), b"x").expect("write");
-        assert!(matches!(open(&[a, c]), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(open(&[a, c]), Err(VolumeDirError::Foreign { .. })));
     }
 
     #[test]
-    fn a_disk_that_cannot_be_read_does_not_stop_the_others_but_never_makes_a_new_node() {
+    fn unreadable_disk_is_skipped_but_prevents_new_identity() {
         let tmp = tempfile::tempdir().expect("tmp");
         let a = tmp.path().join("a");
         let new = tmp.path().join("new");
@@ -578,19 +580,19 @@ mod tests {
         assert!(
             matches!(
                 open(std::slice::from_ref(&damaged)),
-                Err(DataDirError::Damaged { .. })
+                Err(VolumeDirError::Damaged { .. })
             ),
-            "who is it?"
+            "the node identity is unknown"
         );
-        // A link to itself cannot be examined, like an inode on a bad sector.
+        // A symlink loop makes stat fail, like an inode on a bad sector.
         fs::remove_file(damaged.join("IDENTITY")).expect("remove");
         std::os::unix::fs::symlink("IDENTITY", damaged.join("IDENTITY")).expect("link");
         fs::create_dir(damaged.join("chunks")).expect("mkdir");
         let dirs = open(&[damaged, a]).expect("opens");
         assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_err() && dirs.dirs[1].1.is_ok());
         drop(dirs);
-        let error = open(&[new.clone(), broken]).expect_err("who is it?");
-        assert!(matches!(error, DataDirError::Io { .. }), "{error}");
-        assert!(!new.join("IDENTITY").exists(), "nothing is stamped");
+        let error = open(&[new.clone(), broken]).expect_err("the node identity is unknown");
+        assert!(matches!(error, VolumeDirError::Io { .. }), "{error}");
+        assert!(!new.join("IDENTITY").exists(), "no identity file is written");
     }
 }

@@ -1,9 +1,9 @@
-//! The disks (data directories) of a node as one store of chunks.
+//! All volumes of a node as one chunk store.
 //!
-//! Each chunk is on one disk: the one with the most free space in relation to its size when the chunk was written. The
-//! disk is not remembered. Instead each disk is asked for the file, which costs one system call per disk.
+//! A new chunk is written to the volume with the highest fraction of free space. There is no index
+//! from chunks to volumes: a lookup costs one system call per volume.
 //!
-//! Calls use the disks that work. The inventory covers all of these together.
+//! All operations, including listings, cover only the volumes that are online.
 
 mod disk;
 mod health;
@@ -15,74 +15,74 @@ use std::{
 
 use dfs_common::{ChunkId, FileId};
 
-pub use disk::{Disk, Limits};
-pub use health::Verdict;
+pub use disk::{Volume, VolumeLimits};
+pub use health::HealthAction;
 
 use crate::{
     engine::{
-        ChunkEngine, ChunkFacts, ChunkWriter, EngineError, Held, Page, StoredChunk, Usage,
-        disk::DiskEngine,
+        ChunkEngine, ChunkInfo, ChunkWriter, EngineError, ChunkEntry, ChunkPage, StoredChunk, SpaceUsage,
+        disk::FileEngine,
     },
-    pool::PoolPlace,
+    pool::IoSlot,
 };
 
-/// The disk that simultaneous writes of one chunk share. The first of them chooses it.
-pub type Chosen = Arc<OnceLock<Arc<Disk>>>;
+/// The volume shared by concurrent writes of one chunk. The first write selects it.
+pub type SharedPlacement = Arc<OnceLock<Arc<Volume>>>;
 
-/// All disks of a node.
+/// All volumes of a node.
 #[derive(Debug)]
-pub struct Disks {
-    disks: Vec<Arc<Disk>>,
-    /// Held while deleting chunks that are on two disks. Otherwise two tasks, each cleaning up its own disk, could
-    /// delete both copies.
-    pub doubles: tokio::sync::Mutex<()>,
+pub struct VolumeSet {
+    volumes: Vec<Arc<Volume>>,
+    /// Held while deleting duplicate replicas. Otherwise two cleanup tasks could each delete the
+    /// replica that the other keeps.
+    pub dedup_lock: tokio::sync::Mutex<()>,
 }
 
-impl Disks {
-    /// A store on these disks, at least one.
+impl VolumeSet {
+    /// Creates a set from at least one volume.
     #[must_use]
-    pub fn new(disks: Vec<Arc<Disk>>) -> Self {
-        assert!(!disks.is_empty(), "a node has a disk");
+    pub fn new(volumes: Vec<Arc<Volume>>) -> Self {
+        assert!(!volumes.is_empty(), "a node has at least one volume");
         Self {
-            disks,
-            doubles: tokio::sync::Mutex::default(),
+            volumes,
+            dedup_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    /// All disks, including failed ones.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Disk>> {
-        self.disks.iter()
+    /// Iterates over all volumes, including offline ones.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes.iter()
     }
 
-    /// The disks that work.
-    fn working(&self) -> impl Iterator<Item = &Arc<Disk>> {
-        self.disks.iter().filter(|disk| disk.failure().is_none())
+    fn online(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes.iter().filter(|volume| volume.offline_reason().is_none())
     }
 
-    /// Whether at least one disk works.
+    /// Returns whether at least one volume is online.
     #[must_use]
-    pub fn any_works(&self) -> bool {
-        self.working().next().is_some()
+    pub fn any_online(&self) -> bool {
+        self.online().next().is_some()
     }
 
-    /// The disk that has a chunk.
+    /// Returns the volume that stores a chunk.
     ///
     /// # Errors
-    /// A disk that may have the chunk cannot be asked, or no disk works.
-    pub fn holder(&self, id: ChunkId) -> Result<Option<&Arc<Disk>>, EngineError> {
-        self.first(|disk| Ok(disk.with(|engine| engine.contains(id))?.then_some(disk)))
+    /// A volume that may store the chunk failed, or all volumes are offline.
+    pub fn locate(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
+        self.find_map(|volume| Ok(volume.with_engine(|engine| engine.contains(id))?.then_some(volume)))
     }
 
-    /// The first answer of a disk; an error only if no disk has an answer.
-    fn first<'a, T>(
+    /// Returns the first `Some` result of any online volume. Fails only if there is none and a
+    /// volume failed.
+    fn find_map<'a, T>(
         &'a self,
-        ask: impl Fn(&'a Arc<Disk>) -> Result<Option<T>, EngineError>,
+        operation: impl Fn(&'a Arc<Volume>) -> Result<Option<T>, EngineError>,
     ) -> Result<Option<T>, EngineError> {
         let mut failure = None;
-        let mut asked = false;
-        for disk in self.working() {
-            asked = true;
-            match ask(disk) {
+        let mut any_online = false;
+        for volume in self.online() {
+            any_online = true;
+            match operation(volume) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => {}
                 Err(error) => failure = Some(error),
@@ -90,66 +90,66 @@ impl Disks {
         }
         match failure {
             Some(error) => Err(error),
-            None if asked => Ok(None),
-            None => Err(EngineError::NoDisk),
+            None if any_online => Ok(None),
+            None => Err(EngineError::AllVolumesOffline),
         }
     }
 
-    /// Like `first`, for calls that report a missing chunk as an error.
-    fn found<'a, T>(
+    /// Like `find_map`, for operations that report a missing chunk as an error.
+    fn find_chunk<'a, T>(
         &'a self,
         id: ChunkId,
-        ask: impl Fn(&'a Arc<Disk>) -> Result<T, EngineError>,
+        operation: impl Fn(&'a Arc<Volume>) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let asked = self.first(|disk| match ask(disk) {
+        let found = self.find_map(|volume| match operation(volume) {
             Err(EngineError::Missing(_)) => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         });
-        asked?.ok_or(EngineError::Missing(id))
+        found?.ok_or(EngineError::Missing(id))
     }
 
-    /// Asks all working disks at the same time, because each of them may have to seek. A caller that waits for a disk
-    /// that hangs is told as soon as that disk is taken out.
-    fn ask_all<'a, T: Send>(
+    /// Runs an operation on all online volumes in parallel, because each may have to seek. A caller
+    /// blocked on a hung disk receives an error as soon as that volume goes offline.
+    fn run_on_all<'a, T: Send>(
         &'a self,
-        ask: impl Fn(&DiskEngine) -> Result<T, EngineError> + Sync,
+        operation: impl Fn(&FileEngine) -> Result<T, EngineError> + Sync,
     ) -> Result<Vec<T>, EngineError> {
-        let disks: Vec<&Arc<Disk>> = self.working().collect();
-        if let [disk] = disks[..] {
-            return Ok(vec![disk.with(ask)?]);
+        let volumes: Vec<&Arc<Volume>> = self.online().collect();
+        if let [volume] = volumes[..] {
+            return Ok(vec![volume.with_engine(operation)?]);
         }
-        let ask = &ask;
-        let place = PoolPlace::current();
+        let operation = &operation;
+        let slot = IoSlot::current();
         std::thread::scope(|scope| {
-            let begin = |disk: &'a Arc<Disk>| {
-                let place = place.clone();
-                scope.spawn(move || PoolPlace::share(place, || disk.with(ask)))
+            let begin = |volume: &'a Arc<Volume>| {
+                let slot = slot.clone();
+                scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation)))
             };
-            let threads: Vec<_> = disks.into_iter().map(begin).collect();
+            let threads: Vec<_> = volumes.into_iter().map(begin).collect();
             threads
                 .into_iter()
-                .map(|thread| thread.join().expect("disk work does not panic"))
+                .map(|thread| thread.join().expect("disk I/O does not panic"))
                 .collect()
         })
     }
 
-    /// The share of each disk in a page of `limit` chunks: ids are spread evenly.
-    fn share(&self, limit: usize) -> usize {
-        limit.div_ceil(self.working().count().max(1))
+    /// Returns each volume's share of a page of `limit` chunks. Ids are uniformly distributed.
+    fn page_share(&self, limit: usize) -> usize {
+        limit.div_ceil(self.online().count().max(1))
     }
 
-    /// The ids of the chunks above `after`, about `limit` of them, in order, and whether no more follow. An id that is
-    /// on several disks is listed as many times. No file is opened.
+    /// Returns about `limit` chunk ids above `after`, in order, and whether they are the last ones.
+    /// An id appears once per volume that stores it. Opens no chunk file.
     ///
     /// # Errors
-    /// A disk failed.
+    /// A volume failed.
     pub fn ids(
         &self,
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<(Vec<ChunkId>, bool), EngineError> {
-        let each = self.share(limit);
-        let lists = self.ask_all(|engine| engine.ids(after, each))?;
+        let each = self.page_share(limit);
+        let lists = self.run_on_all(|engine| engine.ids(after, each))?;
         let end = lists
             .iter()
             .filter(|ids| ids.len() >= each)
@@ -162,103 +162,103 @@ impl Disks {
         Ok((ids, end.is_none()))
     }
 
-    /// Like [`ChunkEngine::list`], but only the ids in the page are valid: no file is opened.
+    /// Like [`ChunkEngine::list`], but opens no chunk file, so only the ids in the page are valid.
     ///
     /// # Errors
-    /// A disk failed.
-    pub fn names(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
+    /// A volume failed.
+    pub fn list_ids_only(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
         let (mut ids, last) = self.ids(after, limit)?;
         ids.dedup();
-        let held = |id| Held {
+        let entry = |id| ChunkEntry {
             id,
             file_id: FileId([0; 16]),
             length: 0,
         };
-        Ok(Page {
-            chunks: ids.into_iter().map(held).collect(),
+        Ok(ChunkPage {
+            chunks: ids.into_iter().map(entry).collect(),
             last,
             damaged: vec![],
         })
     }
 
-    /// Begins to write a chunk, on the same disk as other writes with this `chosen`.
+    /// Starts writing a chunk, on the same volume as other writes that share `placement`.
     ///
     /// # Errors
-    /// As [`ChunkEngine::begin`].
+    /// See [`ChunkEngine::begin`].
     pub fn begin_on(
         &self,
-        chosen: &Chosen,
-        facts: ChunkFacts,
+        placement: &SharedPlacement,
+        info: ChunkInfo,
     ) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        // A disk that has the chunk is used again, because a second copy on another disk would be useless.
-        match self.holder(facts.id) {
-            Ok(Some(disk)) => disk.begin(facts),
-            Ok(None) => self.begin_on_best(chosen, &facts),
+        // Reuse the volume that already has the chunk, to avoid a duplicate replica.
+        match self.locate(info.id) {
+            Ok(Some(volume)) => volume.begin(info),
+            Ok(None) => self.begin_on_best(placement, &info),
             Err(error) => {
-                tracing::debug!(chunk = %facts.id, %error, "a disk cannot say whether it has the chunk");
-                self.begin_on_best(chosen, &facts)
+                tracing::debug!(chunk = %info.id, %error, "cannot check whether a disk has the chunk");
+                self.begin_on_best(placement, &info)
             }
         }
     }
 
-    /// Begins to write on the chosen disk, which is the one with the most free space if none was chosen yet, or on the
-    /// next one if that fails.
+    /// Starts writing on the shared volume, selecting the one with the most free space if none is
+    /// selected yet. Falls back to the other volumes on failure.
     fn begin_on_best(
         &self,
-        chosen: &Chosen,
-        facts: &ChunkFacts,
+        placement: &SharedPlacement,
+        info: &ChunkInfo,
     ) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        let mut ranked: Vec<(u64, &Arc<Disk>)> = Vec::with_capacity(self.disks.len());
+        let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
         let mut failure = None;
-        for disk in self.working() {
-            match disk.with(ChunkEngine::usage) {
-                Ok(usage) => ranked.push((room(usage), disk)),
+        for volume in self.online() {
+            match volume.with_engine(ChunkEngine::usage) {
+                Ok(usage) => ranked.push((free_ppm(usage), volume)),
                 Err(error) => failure = Some(error),
             }
         }
-        ranked.sort_by_key(|(room, _)| Reverse(*room));
+        ranked.sort_by_key(|(free_ppm, _)| Reverse(*free_ppm));
         if let Some((_, best)) = ranked.first() {
-            let chosen = chosen.get_or_init(|| Arc::clone(best));
-            ranked.sort_by_key(|(_, disk)| !Arc::ptr_eq(disk, chosen));
+            let placement = placement.get_or_init(|| Arc::clone(best));
+            ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
         }
-        for (_, disk) in ranked {
-            match disk.begin(facts.clone()) {
+        for (_, volume) in ranked {
+            match volume.begin(info.clone()) {
                 Ok(writer) => return Ok(writer),
-                // Report the error of the preferred disk: that is the one to fix.
+                // Report the error of the preferred volume.
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        Err(failure.unwrap_or(EngineError::NoDisk))
+        Err(failure.unwrap_or(EngineError::AllVolumesOffline))
     }
 }
 
-/// Available bytes in millionths of the capacity.
-fn room(usage: Usage) -> u64 {
+/// Returns the available space in parts per million of the capacity.
+fn free_ppm(usage: SpaceUsage) -> u64 {
     let millionths =
         u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
     u64::try_from(millionths).unwrap_or(u64::MAX)
 }
 
-impl ChunkEngine for Disks {
-    fn begin(&self, facts: ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        self.begin_on(&Chosen::default(), facts)
+impl ChunkEngine for VolumeSet {
+    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        self.begin_on(&SharedPlacement::default(), info)
     }
 
     fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
-        self.found(id, |disk| disk.open_chunk(id))
+        self.find_chunk(id, |volume| volume.open_chunk(id))
     }
 
-    fn verify(&self, id: ChunkId) -> Result<ChunkFacts, EngineError> {
-        self.found(id, |disk| disk.with(|engine| engine.verify(id)))
+    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        self.find_chunk(id, |volume| volume.with_engine(|engine| engine.verify(id)))
     }
 
     fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         let mut existed = false;
         let mut failure = None;
-        // Two simultaneous writes may have stored the chunk on two disks if one of these failed, so all are asked. A disk
-        // that cannot read one of its directories must not hold up the deletion of what is on another one.
-        for disk in self.working() {
-            match disk.with(|engine| engine.delete(id)) {
+        // The chunk may be on two volumes if one of them failed during concurrent writes, so try
+        // all of them. An unreadable directory on one volume must not block deletion on another.
+        for volume in self.online() {
+            match volume.with_engine(|engine| engine.delete(id)) {
                 Ok(found) => existed |= found,
                 Err(error) => failure = Some(error),
             }
@@ -269,19 +269,19 @@ impl ChunkEngine for Disks {
         }
     }
 
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
-        // Without a working disk the list is empty, and metadata should know that.
-        let each = self.share(limit);
+    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+        // If all volumes are offline, return an empty list, so that the leader learns of the loss.
+        let each = self.page_share(limit);
         Ok(merge(
-            self.ask_all(|engine| engine.list(after, each))?,
+            self.run_on_all(|engine| engine.list(after, each))?,
             limit,
         ))
     }
 
-    fn usage(&self) -> Result<Usage, EngineError> {
-        self.working().try_fold(Usage::default(), |sum, disk| {
-            let usage = disk.with(ChunkEngine::usage)?;
-            Ok(Usage {
+    fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        self.online().try_fold(SpaceUsage::default(), |sum, volume| {
+            let usage = volume.with_engine(ChunkEngine::usage)?;
+            Ok(SpaceUsage {
                 capacity_bytes: sum.capacity_bytes + usage.capacity_bytes,
                 used_bytes: sum.used_bytes + usage.used_bytes,
                 available_bytes: sum.available_bytes + usage.available_bytes,
@@ -291,26 +291,27 @@ impl ChunkEngine for Disks {
     }
 }
 
-/// Merges pages of the same range of ids from several disks. The result ends where the first incomplete page ends.
-fn merge(pages: Vec<Page>, limit: usize) -> Page {
+/// Merges pages of the same id range from several volumes. The result ends where the first
+/// incomplete page ends.
+fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
     let end = pages
         .iter()
         .filter(|page| !page.last)
         .filter_map(|page| page.chunks.last())
-        .map(|held| held.id)
+        .map(|entry| entry.id)
         .min();
-    let mut merged = Page {
+    let mut merged = ChunkPage {
         last: pages.iter().all(|page| page.last),
-        ..Page::default()
+        ..ChunkPage::default()
     };
     for page in pages {
         merged.chunks.extend(page.chunks);
         page.damaged.into_iter().for_each(|id| merged.damaged(id));
     }
-    merged.chunks.sort_unstable_by_key(|held| held.id);
-    merged.chunks.dedup_by_key(|held| held.id);
+    merged.chunks.sort_unstable_by_key(|entry| entry.id);
+    merged.chunks.dedup_by_key(|entry| entry.id);
     if let Some(end) = end {
-        merged.chunks.retain(|held| held.id <= end);
+        merged.chunks.retain(|entry| entry.id <= end);
     }
     if merged.chunks.len() > limit {
         merged.chunks.truncate(limit);
@@ -327,10 +328,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::data_dirs::DataDirs;
+    use crate::data_dirs::NodeDirs;
 
-    fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> Page {
-        let held = |n: &u8| Held {
+    fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
+        let entry = |n: &u8| ChunkEntry {
             id: ChunkId([*n; 32]),
             file_id: FileId([0; 16]),
             length: 1,
@@ -338,9 +339,9 @@ mod tests {
         let rest: Vec<_> = ids
             .iter()
             .filter(|n| after.is_none_or(|after| **n > after))
-            .map(held)
+            .map(entry)
             .collect();
-        Page {
+        ChunkPage {
             last: rest.len() <= limit,
             chunks: rest.into_iter().take(limit).collect(),
             damaged: vec![],
@@ -350,74 +351,74 @@ mod tests {
     proptest! {
             #[test]
             fn merged_pages_list_every_chunk_once(
-                disks in proptest::collection::vec(proptest::collection::btree_set(any::<u8>(), 0..40), 1..4),
+                volumes in proptest::collection::vec(proptest::collection::btree_set(any::<u8>(), 0..40), 1..4),
                 limit in 1..12usize,
             ) {
                 let mut after = None;
     let mut seen = Vec::new();
                 for round in 0.. {
                     prop_assert!(round < 200, "ends");
-                    let merged = merge(disks.iter().map(|ids| page(ids, after, limit)).collect(), limit);
+                    let merged = merge(volumes.iter().map(|ids| page(ids, after, limit)).collect(), limit);
                     prop_assert!(merged.last || !merged.chunks.is_empty());
-                    seen.extend(merged.chunks.iter().map(|held| held.id.0[0]));
-                    after = merged.chunks.last().map(|held| held.id.0[0]).or(after);
+                    seen.extend(merged.chunks.iter().map(|entry| entry.id.0[0]));
+                    after = merged.chunks.last().map(|entry| entry.id.0[0]).or(after);
                     if merged.last {
                         break;
                     }
                 }
-                let all: BTreeSet<u8> = disks.iter().flatten().copied().collect();
+                let all: BTreeSet<u8> = volumes.iter().flatten().copied().collect();
                 prop_assert_eq!(seen, all.into_iter().collect::<Vec<_>>());
             }
         }
 
-    fn two_disks(dir: &std::path::Path) -> Disks {
-        let dirs = DataDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1")
+    fn two_volumes(dir: &std::path::Path) -> VolumeSet {
+        let dirs = NodeDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1")
             .expect("opens")
             .dirs;
         let open = |(path, dir)| {
-            Arc::new(Disk::open(
+            Arc::new(Volume::open(
                 path,
                 dir,
-                Limits {
+                VolumeLimits {
                     share: 2,
-                    ..Limits::default()
+                    ..VolumeLimits::default()
                 },
             ))
         };
-        Disks::new(dirs.into_iter().map(open).collect())
+        VolumeSet::new(dirs.into_iter().map(open).collect())
     }
 
     #[test]
-    fn a_directory_that_cannot_be_read_holds_up_no_deletion_on_the_other_disk() {
+    fn unreadable_directory_does_not_block_deletion_on_other_volume() {
         let dir = tempfile::tempdir().expect("tmp");
-        let disks = two_disks(dir.path());
-        let facts = ChunkFacts::of(ChunkId([7; 32]), b"x");
+        let volumes = two_volumes(dir.path());
+        let info = ChunkInfo::of(ChunkId([7; 32]), b"x");
         for (bad, good) in [(0, 1), (1, 0)] {
-            let disks: Vec<_> = disks.iter().collect();
-            let place = disks[bad].path().join("chunks/07");
-            std::fs::write(&place, "not a directory").expect("writes");
-            let mut writer = disks[good].begin(facts.clone()).expect("begins");
+            let volumes: Vec<_> = volumes.iter().collect();
+            let slot = volumes[bad].path().join("chunks/07");
+            std::fs::write(&slot, "not a directory").expect("writes");
+            let mut writer = volumes[good].begin(info.clone()).expect("begins");
             writer
                 .append(&[bytes::Bytes::from_static(b"x")])
                 .expect("appends");
             writer.finish().expect("finishes");
-            let both = Disks::new(disks.into_iter().cloned().collect());
-            assert!(both.delete(facts.id).expect("deleted"));
-            both.delete(facts.id)
-                .expect_err("there may be another copy where nothing can be read");
-            std::fs::remove_file(&place).expect("removes");
+            let both = VolumeSet::new(volumes.into_iter().cloned().collect());
+            assert!(both.delete(info.id).expect("deleted"));
+            both.delete(info.id)
+                .expect_err("the unreadable directory may contain another replica");
+            std::fs::remove_file(&slot).expect("removes");
             std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07"))
                 .expect("removes");
         }
     }
 
     #[test]
-    fn all_disks_are_asked_at_the_same_time() {
+    fn volumes_are_queried_in_parallel() {
         let dir = tempfile::tempdir().expect("tmp");
-        let disks = two_disks(dir.path());
+        let volumes = two_volumes(dir.path());
         let asked = Mutex::new(0);
         let all = Condvar::new();
-        let together = disks.ask_all(|_| {
+        let together = volumes.run_on_all(|_| {
             let mut asked = asked.lock();
             *asked += 1;
             all.notify_all();
@@ -425,6 +426,6 @@ mod tests {
                 all.wait_while_for(&mut asked, |asked| *asked < 2, Duration::from_secs(10));
             Ok(!waited.timed_out())
         });
-        assert_eq!(together.expect("both work"), [true, true]);
+        assert_eq!(together.expect("both volumes are online"), [true, true]);
     }
 }

@@ -1,12 +1,11 @@
-//! Storage of chunks on local disks, as the rest of the node sees it.
+//! The chunk storage engine interface.
 //!
-//! All calls are synchronous and may block for as long as the disk does. Callers run them on the
-//! [`DiskPool`](crate::pool::DiskPool), never on a runtime thread. [`disk::DiskEngine`] stores the chunks of one disk,
-//! one file per chunk; [`crate::disks::Disks`] combines the disks of a node. An engine that packs small chunks into
-//! segment files could implement the same traits.
+//! All calls are synchronous and may block for as long as the disk does, so callers run them on the
+//! [`IoPool`](crate::io_pool::IoPool), never on a runtime thread. [`file_per_chunk::FileEngine`]
+//! stores the chunks of one volume; [`crate::volume::VolumeSet`] combines the volumes of a node.
 //!
-//! Invariants: the bytes stored under an id never change; a chunk is visible only when it is complete and durable; a
-//! chunk whose footer does not prove it whole is reported as corrupt and never served.
+//! Invariants: the data stored under an id never changes; a chunk is visible only when it is
+//! complete and durable; a chunk with an invalid footer is reported as corrupt and never served.
 
 mod direct;
 pub mod disk;
@@ -23,35 +22,35 @@ use bytes::Bytes;
 use dfs_common::{
     ChunkId, ErrorCode, FileId,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
-    durable, limits,
+    atomic_file, rlimit,
 };
 
-pub use listing::counted;
-pub use space::Usage;
-pub(crate) use space::file_system;
+pub use listing::scan_progress;
+pub use space::SpaceUsage;
+pub(crate) use space::statvfs;
 
-/// Everything known about a chunk except its bytes. This is also the content of its footer on disk.
+/// Identity, length and checksums of a chunk. Stored in the footer of its file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChunkFacts {
-    /// Its id.
+pub struct ChunkInfo {
+    /// Chunk id.
     pub id: ChunkId,
-    /// The file version it was written for.
+    /// The file version that the chunk was written for.
     pub file_id: FileId,
     /// Length in bytes, at most 64 MiB and never 0.
     pub length: u32,
-    /// SHA-256 of the bytes.
+    /// SHA-256 of the data.
     pub sha256: [u8; 32],
     /// CRC32C of each 64 KiB block.
     pub block_crcs: Vec<u32>,
 }
 
 #[cfg(test)]
-impl ChunkFacts {
-    /// Those of a chunk with these bytes.
+impl ChunkInfo {
+    /// Computes the info of a chunk with content `bytes`.
     pub(crate) fn of(id: ChunkId, bytes: &[u8]) -> Self {
         let sha256 = checksum::sha256(bytes);
         let block_crcs = checksum::block_crcs(bytes);
-        let length = u32::try_from(bytes.len()).expect("a chunk");
+        let length = u32::try_from(bytes.len()).expect("a chunk is at most 64 MiB");
         Self {
             id,
             file_id: FileId([0; 16]),
@@ -62,13 +61,13 @@ impl ChunkFacts {
     }
 }
 
-impl ChunkFacts {
-    /// Checks `bytes`, which start at `offset` (a multiple of 64 KiB) and end at a block boundary or at the end of the
-    /// chunk.
+impl ChunkInfo {
+    /// Verifies `bytes`, which start at `offset` (a multiple of 64 KiB) and end at a block boundary
+    /// or at the end of the chunk.
     ///
     /// # Errors
-    /// The first block that does not match, counted from the start of the chunk.
-    pub fn check_blocks(&self, offset: u32, bytes: &[u8]) -> Result<(), BlockMismatch> {
+    /// The first mismatching block, indexed from the start of the chunk.
+    pub fn verify_blocks(&self, offset: u32, bytes: &[u8]) -> Result<(), BlockMismatch> {
         let first = offset as usize / BLOCK_BYTES;
         for (block, part) in (first..).zip(bytes.chunks(BLOCK_BYTES)) {
             let found = checksum::crc32c(part);
@@ -85,34 +84,34 @@ impl ChunkFacts {
     }
 }
 
-/// A chunk as an inventory lists it.
+/// An entry of a chunk report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held {
-    /// Its id.
+pub struct ChunkEntry {
+    /// Chunk id.
     pub id: ChunkId,
-    /// The file version in its footer.
+    /// The file version that the chunk was written for.
     pub file_id: FileId,
     /// Length in bytes.
     pub length: u32,
 }
 
-/// One page of the inventory, in id order.
+/// One page of a full chunk report, in id order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Page {
+pub struct ChunkPage {
     /// Chunks with a valid footer.
-    pub chunks: Vec<Held>,
-    /// Chunks in the same range whose footer is not valid.
+    pub chunks: Vec<ChunkEntry>,
+    /// Chunks in the same id range with an invalid footer.
     pub damaged: Vec<ChunkId>,
     /// Whether this is the last page.
     pub last: bool,
 }
 
-/// Most damaged chunks named in one page. The others are named when these are gone.
+/// Maximum number of damaged chunks per page. The rest are listed once these are quarantined.
 const DAMAGED_MAX: usize = 1024;
 
-impl Page {
-    /// Adds a damaged chunk. Damaged chunks do not count against the limit of a page, so that paging by the last good
-    /// chunk always makes progress.
+impl ChunkPage {
+    /// Adds a damaged chunk. Damaged chunks do not count against the page limit, so that paging by
+    /// the last valid chunk always makes progress.
     pub(crate) fn damaged(&mut self, id: ChunkId) {
         if self.damaged.len() < DAMAGED_MAX {
             self.damaged.push(id);
@@ -120,109 +119,109 @@ impl Page {
     }
 }
 
-/// Result of reading a copy in full.
+/// Result of verifying a replica in full.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Judged {
-    /// Every block and the SHA-256 match.
-    Whole(ChunkFacts),
-    /// There is no copy here.
+pub enum VerifyOutcome {
+    /// All block checksums and the SHA-256 match.
+    Intact(ChunkInfo),
+    /// The replica does not exist.
     Missing,
-    /// It was bad, and is in quarantine now.
-    SetAside {
-        /// What was wrong.
+    /// The replica was corrupt and has been quarantined.
+    Quarantined {
+        /// Description of the corruption.
         reason: String,
     },
-    /// It is bad, but could not be moved to quarantine.
-    Stays {
-        /// What is wrong, and why it could not be set aside.
+    /// The replica is corrupt but could not be quarantined.
+    QuarantineFailed {
+        /// Description of the corruption and of the quarantine failure.
         reason: String,
     },
 }
 
 /// Result of a successful write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Finished {
-    /// The chunk is new on this disk.
-    New,
-    /// The identical chunk was already here.
-    AlreadyThere,
+pub enum WriteOutcome {
+    /// The chunk was created.
+    Created,
+    /// An identical chunk already existed.
+    AlreadyExists,
 }
 
-/// Why the engine refused or failed.
+/// An error of the storage engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// The chunk is not on this disk.
-    #[error("chunk {0} is not here")]
+    /// The chunk does not exist.
+    #[error("chunk {0} is not stored on this node")]
     Missing(ChunkId),
-    /// The content on the disk differs from what was written.
+    /// The stored data differs from what was written.
     #[error("chunk {id} on disk is corrupt: {reason}")]
     Corrupt {
-        /// The chunk.
+        /// Chunk id.
         id: ChunkId,
-        /// What is wrong.
+        /// Description of the corruption.
         reason: String,
     },
-    /// Bytes that arrived do not match the checksums that came with them.
-    #[error("chunk {id} arrived damaged: {mismatch}")]
-    Damaged {
-        /// The chunk.
+    /// Received data does not match its checksums.
+    #[error("chunk {id} was corrupted in transit: {mismatch}")]
+    CorruptInTransit {
+        /// Chunk id.
         id: ChunkId,
-        /// The first bad block.
+        /// The first mismatching block.
         mismatch: BlockMismatch,
     },
-    /// The number of bytes differs from the announced length.
-    #[error("chunk {id} has {found} bytes, but {expected} were announced")]
+    /// The amount of data differs from the declared length.
+    #[error("chunk {id} has {found} bytes, expected {expected}")]
     Length {
-        /// The chunk.
+        /// Chunk id.
         id: ChunkId,
-        /// Bytes announced.
+        /// Bytes declared.
         expected: u64,
         /// Bytes received.
         found: u64,
     },
     /// Different content is stored under this id.
-    #[error("chunk {0} is stored with a different content")]
+    #[error("chunk {0} already exists with different content")]
     Conflict(ChunkId),
-    /// The disk is full, or the capacity configured for this node is used up.
-    #[error("no space for {wanted} bytes in {path}: {available} available")]
+    /// The disk is full, or the configured capacity is exhausted.
+    #[error("no space for {requested} bytes in {path}: {available} available")]
     NoSpace {
         /// The data directory.
         path: PathBuf,
-        /// Bytes wanted.
-        wanted: u64,
-        /// Bytes that may still be used.
+        /// Bytes requested.
+        requested: u64,
+        /// Bytes available.
         available: u64,
     },
-    /// The disk was taken out.
-    #[error("the disk {path} has failed: {reason}")]
-    DiskFailed {
+    /// The volume is offline.
+    #[error("disk {path} has failed: {reason}")]
+    VolumeOffline {
         /// The data directory.
         path: PathBuf,
-        /// Why it was taken out.
+        /// The reason that the volume is offline.
         reason: String,
     },
-    /// All disks were taken out.
+    /// All volumes are offline.
     #[error("every disk of this node has failed")]
-    NoDisk,
-    /// An I/O error of the disk.
+    AllVolumesOffline,
+    /// An I/O error.
     #[error("cannot {action} {path}: {source}")]
     Io {
         /// The action that failed.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl EngineError {
-    /// An I/O error; [`EngineError::NoSpace`] if it means that the disk is full.
+    /// Wraps an I/O error, mapping a full disk to [`EngineError::NoSpace`].
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
-        if durable::is_full(&source) {
+        if atomic_file::is_full(&source) {
             return Self::NoSpace {
                 path: path.into(),
-                wanted: 0,
+                requested: 0,
                 available: 0,
             };
         }
@@ -233,102 +232,104 @@ impl EngineError {
         }
     }
 
-    /// Whether the error may affect only one file, whose sectors or inode are bad, rather than all files.
+    /// Returns whether the error may be limited to one file, such as a bad sector or inode.
     #[must_use]
-    pub fn is_of_one_file(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if listing::is_of_one_file(source))
+    pub fn is_file_error(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if listing::is_file_error(source))
     }
 
-    /// Whether the error counts against the disk. A lack of descriptors or memory does not, nor does a file that this
-    /// process may not access. If that applies to all files of a disk, its probes find out.
+    /// Returns whether the error counts against the volume's health. Running out of file
+    /// descriptors or memory does not, nor does a permission error; probes detect permission errors
+    /// that affect the whole volume.
     #[must_use]
-    pub fn is_of_the_disk(&self) -> bool {
+    pub fn is_disk_error(&self) -> bool {
         let Self::Io { source, .. } = self else {
             return false;
         };
-        source.kind() != io::ErrorKind::PermissionDenied && !limits::is_reached(source)
+        source.kind() != io::ErrorKind::PermissionDenied && !rlimit::is_resource_exhausted(source)
     }
 
-    /// The error code for other processes.
+    /// Returns the error code for the RPC response.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::Missing(_) => ErrorCode::ChunkMissing,
-            Self::Corrupt { .. } | Self::Damaged { .. } => ErrorCode::Corrupt,
+            Self::Corrupt { .. } | Self::CorruptInTransit { .. } => ErrorCode::Corrupt,
             Self::Length { .. } => ErrorCode::InvalidArgument,
             Self::Conflict(_) => ErrorCode::AlreadyExists,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
-            Self::DiskFailed { .. } | Self::NoDisk => ErrorCode::Unavailable,
+            Self::VolumeOffline { .. } | Self::AllVolumesOffline => ErrorCode::Unavailable,
             Self::Io { .. } => ErrorCode::Io,
         }
     }
 }
 
-/// A store of chunks.
+/// A chunk store.
 pub trait ChunkEngine: Send + Sync + fmt::Debug + 'static {
-    /// Begins to write a chunk. Its space is reserved before the first byte.
+    /// Starts writing a chunk and reserves its space.
     ///
     /// # Errors
-    /// [`EngineError::NoSpace`] if it does not fit, or the error of the disk.
-    fn begin(&self, facts: ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError>;
+    /// [`EngineError::NoSpace`] if the chunk does not fit, or an I/O error.
+    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError>;
 
-    /// Opens a chunk for reading; its footer is checked, its bytes are not.
+    /// Opens a chunk for reading. Verifies the footer but not the data.
     ///
     /// # Errors
-    /// It is missing, its footer is bad, or the disk failed.
+    /// The chunk is missing, its footer is invalid, or an I/O error occurred.
     fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError>;
 
-    /// Reads the whole chunk from the disk, not from the page cache, and checks every block and the SHA-256.
+    /// Reads the whole chunk, bypassing the page cache, and verifies every block and the SHA-256.
     ///
     /// # Errors
-    /// It is missing, corrupt, or the disk failed.
-    fn verify(&self, id: ChunkId) -> Result<ChunkFacts, EngineError>;
+    /// The chunk is missing or corrupt, or an I/O error occurred.
+    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError>;
 
-    /// Removes a chunk; `false` if it was not here. A crash of the machine may undo the removal, so the caller repeats
-    /// removals that were not confirmed.
+    /// Deletes a chunk and returns whether it existed. The deletion is not synced, so a power
+    /// failure may undo it.
     ///
     /// # Errors
-    /// The disk failed.
+    /// An I/O error.
     fn delete(&self, id: ChunkId) -> Result<bool, EngineError>;
 
-    /// Lists the chunks with ids above `after`, at most `limit` of them, in id order. Memory is bounded by `limit` and
-    /// the size of one directory.
+    /// Lists at most `limit` chunks with ids above `after`, in id order. Memory use is bounded by
+    /// `limit` and the size of one directory.
     ///
     /// # Errors
-    /// The disk failed.
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError>;
+    /// An I/O error.
+    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError>;
 
-    /// The current space and number of chunks.
+    /// Returns the current space usage.
     ///
     /// # Errors
-    /// The file system does not answer.
-    fn usage(&self) -> Result<Usage, EngineError>;
+    /// `statvfs` failed.
+    fn usage(&self) -> Result<SpaceUsage, EngineError>;
 }
 
-/// A chunk being written. Dropping it removes what was written.
+/// A chunk being written. Dropping the writer discards the data.
 pub trait ChunkWriter: Send {
-    /// Writes the next bytes. Every block is checked when it is complete.
+    /// Appends data. Each block is verified when it is complete.
     ///
     /// # Errors
-    /// A block does not match, there are more bytes than announced, or the disk failed. The writer cannot be used after
-    /// that.
+    /// A block checksum does not match, the data exceeds the declared length, or an I/O error
+    /// occurred. The writer must not be used afterwards.
     fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError>;
 
     /// Makes the chunk durable and visible.
     ///
     /// # Errors
-    /// Bytes are missing, different content has this id, or the disk failed. Nothing becomes visible then.
-    fn finish(self: Box<Self>) -> Result<Finished, EngineError>;
+    /// The data is incomplete, the id exists with different content, or an I/O error occurred.
+    /// Nothing becomes visible in that case.
+    fn finish(self: Box<Self>) -> Result<WriteOutcome, EngineError>;
 }
 
 /// A chunk open for reading.
 pub trait StoredChunk: Send + Sync {
-    /// The content of its footer.
-    fn facts(&self) -> &ChunkFacts;
+    /// Returns the content of the footer.
+    fn info(&self) -> &ChunkInfo;
 
-    /// Fills `buffer` with the bytes from `offset`.
+    /// Fills `buffer` with the data at `offset`.
     ///
     /// # Errors
-    /// The file ends early ([`EngineError::Corrupt`]) or the disk failed.
+    /// The file is truncated ([`EngineError::Corrupt`]), or an I/O error occurred.
     fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError>;
 }

@@ -1,17 +1,20 @@
-//! Keeps metadata informed: registers the node, then sends a heartbeat at the interval that metadata has set, and at
-//! once when there are results that metadata waits for.
+//! Registration and heartbeats.
+//!
+//! The node registers, then sends a heartbeat at the interval set by the metadata leader, and
+//! immediately when it has results that the leader is waiting for.
 //!
 //! ```text
-//!            ┌──────────────┐  number and interval   ┌──────────────────────────────┐
-//!  start ───►│ Registering  │───────────────────────►│ Beating: news out, work back │
-//!            └──────────────┘◄───────────────────────└──────────────────────────────┘
-//!                 │          register_again, or too many changes: new incarnation
-//!                 ▼ wrong cluster or number: the process ends
+//!            ┌─────────────┐  node id and interval  ┌───────────────────────────────┐
+//!  start ───►│ Registering │───────────────────────►│ Heartbeating: reports out,    │
+//!            └─────────────┘◄───────────────────────│ commands back                 │
+//!                 │       register_again, or too    └───────────────────────────────┘
+//!                 │       many changes: new incarnation
+//!                 ▼ wrong cluster or node id: the process exits
 //! ```
 //!
-//! A heartbeat never waits for disk work or repairs. Work that metadata asks for goes to bounded queues, and pages of
-//! the inventory are read in the background and sent when they are ready. Answers of a deposed leader (a lower term
-//! than seen before) are ignored.
+//! A heartbeat never waits for disk I/O or repairs. Commands go to bounded queues, and pages of a
+//! full chunk report are listed in the background and sent when ready. Responses from a deposed
+//! leader (a lower term than one seen before) are ignored.
 
 mod message;
 
@@ -22,15 +25,15 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode,
-    backoff::{Backoff, Policy},
-    crash::{self, Point},
-    disk::{DiskReport, ScrubOrder},
-    durable,
+    backoff::{Backoff, BackoffPolicy},
+    failpoint::{self, Failpoint},
+    disk_report::{DiskReport, ScrubCommand},
+    atomic_file,
 };
 use dfs_proto::{
     WIRE_VERSION, convert,
     status::RpcError,
-    v1::{self, HeartbeatResponse, InventoryRequest, RegisterNodeRequest, RegisterNodeResponse},
+    v1::{self, HeartbeatResponse, ChunkReportRequest, RegisterNodeRequest, RegisterNodeResponse},
 };
 use tokio::{
     sync::mpsc,
@@ -39,151 +42,151 @@ use tokio::{
 };
 
 use crate::{
-    data_dir::{DataDirError, Membership},
-    engine::{ChunkEngine as _, Usage},
+    data_dir::{VolumeDirError, NodeMembership},
+    engine::{ChunkEngine as _, SpaceUsage},
     meta_client::MetaClient,
-    node::Node,
-    stamps::Stamps,
-    worker::{deletes::Deletes, disks::report_missing, repair::Repairs},
+    node::StorageNode,
+    stamps::NodeIdentity,
+    worker::{deletes::DeleteQueue, disks::report_missing, repair::RepairRunner},
 };
-use message::Inventory;
+use message::ListedPage;
 
-/// Space of the node, and the state of each disk.
-type Figures = (Usage, Vec<DiskReport>);
+/// Total space usage of the node, and a report for each volume.
+type VolumeStats = (SpaceUsage, Vec<DiskReport>);
 
-/// Shortest time between two heartbeats, however much there is to report.
+/// Minimum time between two heartbeats.
 const GAP_MIN: Duration = Duration::from_millis(20);
-/// Bounds for the interval that metadata sets.
+/// Bounds for the interval that the leader sets.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
-/// How long a heartbeat waits for current figures of the disks before it sends the previous ones.
+/// How long a heartbeat waits for current volume stats before it sends the previous ones.
 const USAGE_WAIT: Duration = Duration::from_millis(500);
-/// Most chunks in a page of the inventory, whatever metadata asks for.
+/// Maximum number of chunks per full-report page, regardless of the leader's request.
 const PAGE_MAX: u32 = 8192;
-/// Time for one registration, including the search for the leader.
+/// Deadline of one registration, including leader discovery.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Why the node must stop.
+/// An error that stops the node.
 #[derive(Debug, thiserror::Error)]
-pub enum Fatal {
-    /// The data directory and metadata contradict each other.
+pub enum FatalError {
+    /// A data directory conflicts with the registration.
     #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// Metadata was restored from a backup that does not know this node, so its number has changed.
+    DataDir(#[from] VolumeDirError),
+    /// The metadata was restored from a backup that predates this node, so the node id has changed.
     #[error(
-        "this node was renumbered to {0} after a metadata restore; the new number is saved, so restart the node"
+        "the node id changed to {0} after a metadata restore; the new id is saved, so restart \
+         the node"
     )]
     Renumbered(dfs_common::NodeId),
-    /// Metadata refuses this node permanently.
-    #[error("metadata refuses this node: {0}")]
-    Refused(RpcError),
+    /// The leader rejected the registration permanently.
+    #[error("the metadata leader rejected this node: {0}")]
+    Rejected(RpcError),
 }
 
-/// What the node tells metadata about itself.
+/// The address and topology that the node registers.
 #[derive(Clone, Debug)]
-pub struct Presentation {
-    /// `host:port` at which clients and other nodes reach it.
+pub struct Registration {
+    /// `host:port` advertised to clients and other nodes.
     pub address: String,
     /// Failure domain; may be empty.
     pub rack: String,
 }
 
-/// The heartbeat of a node.
-pub struct Heartbeat {
-    node: Arc<Node>,
+/// The task that registers the node and sends its heartbeats.
+pub struct HeartbeatTask {
+    node: Arc<StorageNode>,
     meta: Arc<MetaClient>,
-    stamps: Stamps,
-    presentation: Presentation,
-    deletes: Deletes,
-    repairs: Repairs,
+    identity: NodeIdentity,
+    registration: Registration,
+    deletes: DeleteQueue,
+    repairs: RepairRunner,
     interval: Duration,
-    /// Highest epoch of the metadata, and highest term of a leader in it, that was seen in an answer.
+    /// Highest (metadata epoch, leader term) seen in a response.
     term: (u64, u64),
-    /// The leadership that sent the last answer; 0 if that was an older leader, which does not tell it.
-    leadership: u64,
-    usage: Usage,
-    /// The question for the figures of the disks that has no answer yet.
-    asking: Option<JoinHandle<Result<Figures, RpcError>>>,
+    /// Incarnation of the leader that sent the last response.
+    leader_incarnation: u64,
+    usage: SpaceUsage,
+    /// The volume stats query that is still running.
+    stats_query: Option<JoinHandle<Result<VolumeStats, RpcError>>>,
     disks: Vec<DiskReport>,
-    /// Number of the last scrub order that was carried out, and of the last one that is also saved.
-    scrub_order: (u64, u64),
-    pages: (mpsc::Sender<Inventory>, mpsc::Receiver<Inventory>),
-    /// The page that is being read or waits to be sent: (run, after).
-    page_wanted: Option<(u64, Option<ChunkId>)>,
-    page: Option<Inventory>,
+    /// Sequence numbers of the last scrub command applied and of the last one persisted.
+    scrub_seq: (u64, u64),
+    pages: (mpsc::Sender<ListedPage>, mpsc::Receiver<ListedPage>),
+    /// The page that is being listed or is waiting to be sent: (run, after).
+    requested_page: Option<(u64, Option<ChunkId>)>,
+    page: Option<ListedPage>,
     failing: bool,
-    /// Held while saving the addresses of the metadata nodes, so that the addresses received last are also written
-    /// last.
-    remembering: Arc<tokio::sync::Mutex<()>>,
+    /// Serializes writes of the metadata addresses, so that the latest ones are written last.
+    save_addresses_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Heartbeat {
-    /// A heartbeat that has not started yet.
+impl HeartbeatTask {
+    /// Creates the task; [`Self::run`] starts it.
     #[must_use]
     pub fn new(
-        node: Arc<Node>,
+        node: Arc<StorageNode>,
         meta: Arc<MetaClient>,
-        stamps: Stamps,
-        presentation: Presentation,
-        deletes: Deletes,
-        repairs: Repairs,
+        identity: NodeIdentity,
+        registration: Registration,
+        deletes: DeleteQueue,
+        repairs: RepairRunner,
     ) -> Self {
         let known = node
-            .scrubs
+            .scrubbers
             .iter()
-            .map(|scrub| scrub.ordered())
+            .map(|scrubber| scrubber.last_command())
             .max()
             .unwrap_or(0);
         Self {
             node,
             meta,
-            stamps,
-            presentation,
+            identity,
+            registration,
             deletes,
             repairs,
             interval: INTERVAL.1,
             term: (0, 0),
-            leadership: 0,
-            usage: Usage::default(),
-            asking: None,
+            leader_incarnation: 0,
+            usage: SpaceUsage::default(),
+            stats_query: None,
             disks: vec![],
-            scrub_order: (known, known),
+            scrub_seq: (known, known),
             pages: mpsc::channel(1),
-            page_wanted: None,
+            requested_page: None,
             page: None,
             failing: false,
-            remembering: Arc::default(),
+            save_addresses_lock: Arc::default(),
         }
     }
 
-    /// Registers and sends heartbeats until it is cancelled.
+    /// Registers and sends heartbeats until cancelled.
     ///
     /// # Errors
-    /// Why the node must stop.
-    pub async fn run(mut self) -> Result<std::convert::Infallible, Fatal> {
+    /// A condition that requires the node to stop.
+    pub async fn run(mut self) -> Result<std::convert::Infallible, FatalError> {
         loop {
             self.node
                 .incarnation
                 .store(rand::random(), Ordering::Relaxed);
             self.register().await?;
-            self.repeat_losses();
-            self.beat().await;
+            self.resend_losses();
+            self.heartbeat_loop().await;
         }
     }
 
-    /// Reports the latest losses again. A leader remembers them while the files concerned are being written, but not
-    /// those of which another leader has heard, or this node before it registered again.
-    fn repeat_losses(&self) {
-        report_missing(&self.node, self.node.changes.latest_lost());
+    /// Reports recently lost chunks again. The leader tracks lost replicas of uncommitted files
+    /// only in memory, and forgets them on a leader change or a new registration.
+    fn resend_losses(&self) {
+        report_missing(&self.node, self.node.changes.recently_lost());
     }
 
-    /// Registers the node, however long it takes.
-    async fn register(&mut self) -> Result<(), Fatal> {
-        let mut backoff = Backoff::new(Policy::default());
+    /// Registers the node, retrying indefinitely.
+    async fn register(&mut self) -> Result<(), FatalError> {
+        let mut backoff = Backoff::new(BackoffPolicy::default());
         let mut is_full = false;
-        let mut refusal = String::new();
+        let mut last_rejection = String::new();
         loop {
             self.refresh_usage().await;
-            let request = self.registration();
+            let request = self.register_request();
             let result = self
                 .meta
                 .call(REGISTER_DEADLINE, |mut client| {
@@ -192,19 +195,21 @@ impl Heartbeat {
                 })
                 .await;
             match result.and_then(|response| Ok((membership(&response)?, response))) {
-                Ok((member, _)) if self.is_former(member.epoch) => {
+                Ok((member, _)) if self.is_stale_epoch(member.epoch) => {
                     let delay = backoff.next_delay(&mut rand::rng());
                     sleep(delay).await;
                 }
                 Ok((membership, response)) => match self.join(membership, &response).await {
-                    // Restored metadata has a new epoch, which must be saved before the node follows any order. Until
-                    // then it serves what it has. Registering again shows metadata that it is alive.
-                    Err(Fatal::DataDir(DataDirError::Io { source, .. }))
-                        if durable::is_full(&source) =>
+                    // The new epoch after a restore must be persisted before the node executes any
+                    // command. Until then the node serves reads, and repeated registrations show
+                    // the leader that it is alive.
+                    Err(FatalError::DataDir(VolumeDirError::Io { source, .. }))
+                        if atomic_file::is_full(&source) =>
                     {
                         if !std::mem::replace(&mut is_full, true) {
                             tracing::error!(
-                                "no data directory has space for the new identity of this node: delete other files there"
+                                "cannot save the new node identity: every data directory is \
+                                 full; delete other files there"
                             );
                         }
                         sleep(
@@ -215,14 +220,14 @@ impl Heartbeat {
                     }
                     joined => return joined,
                 },
-                Err(error) if is_final(error.code) => return Err(Fatal::Refused(error)),
+                Err(error) if is_permanent(error.code) => return Err(FatalError::Rejected(error)),
                 Err(error) => {
-                    // An administrator may have to do something about it, unlike about a leader that is away.
-                    if error.code == ErrorCode::AlreadyExists && error.message != refusal {
-                        tracing::info!(%error, "metadata does not accept this node yet");
-                        refusal.clone_from(&error.message);
+                    // Unlike a missing leader, this may require an administrator.
+                    if error.code == ErrorCode::AlreadyExists && error.message != last_rejection {
+                        tracing::info!(%error, "the metadata leader does not accept this node yet");
+                        last_rejection.clone_from(&error.message);
                     }
-                    self.note_failure("registration with metadata failed and is retried", &error);
+                    self.log_failure("registration failed; retrying", &error);
                     let delay = backoff.next_delay(&mut rand::rng());
                     sleep(delay).await;
                 }
@@ -234,17 +239,17 @@ impl Heartbeat {
         self.node.incarnation.load(Ordering::Relaxed)
     }
 
-    fn registration(&self) -> RegisterNodeRequest {
+    fn register_request(&self) -> RegisterNodeRequest {
         let cluster = self
-            .stamps
+            .identity
             .membership()
             .map(|member| convert::id_bytes(member.cluster.as_bytes()));
         RegisterNodeRequest {
-            node_uuid: convert::id_bytes(self.stamps.uuid().as_bytes()),
+            node_uuid: convert::id_bytes(self.identity.uuid().as_bytes()),
             cluster_id: cluster.unwrap_or_default(),
             name: self.node.name.clone(),
-            address: self.presentation.address.clone(),
-            rack: self.presentation.rack.clone(),
+            address: self.registration.address.clone(),
+            rack: self.registration.rack.clone(),
             capacity_bytes: self.usage.capacity_bytes,
             used_bytes: self.usage.used_bytes,
             chunk_count: self.usage.chunks,
@@ -255,72 +260,75 @@ impl Heartbeat {
 
     async fn join(
         &mut self,
-        membership: Membership,
+        membership: NodeMembership,
         response: &RegisterNodeResponse,
-    ) -> Result<(), Fatal> {
-        crash::point(Point::NodeRegistered);
-        self.stamps.join(membership, &self.node.pool).await?;
-        self.learn(&response.meta_addresses);
+    ) -> Result<(), FatalError> {
+        failpoint::hit(Failpoint::NodeRegistered);
+        self.identity.save_membership(membership, &self.node.pool).await?;
+        self.update_meta_addresses(&response.meta_addresses);
         if self
             .node
             .membership
             .get()
             .is_some_and(|ours| ours.node != membership.node)
         {
-            return Err(Fatal::Renumbered(membership.node));
+            return Err(FatalError::Renumbered(membership.node));
         }
         let _ = self.node.membership.set(membership);
         self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
         self.failing = false;
         self.page = None;
-        self.page_wanted = None;
+        self.requested_page = None;
         let node = membership.node;
         let cluster = membership.cluster;
-        tracing::info!(%node, %cluster, interval = ?self.interval, "registered with metadata");
+        tracing::info!(%node, %cluster, interval = ?self.interval, "registered with the metadata leader");
         Ok(())
     }
 
-    /// Sends heartbeats until metadata no longer knows this incarnation, or until only a full inventory can report all
-    /// changes.
-    async fn beat(&mut self) {
-        // The first heartbeat is sent at once, because metadata asks for the inventory in the answer.
+    /// Sends heartbeats until the leader no longer knows this incarnation, or the change tracker
+    /// overflows.
+    async fn heartbeat_loop(&mut self) {
+        // Send the first heartbeat immediately, because its response requests the full chunk
+        // report.
         let mut next = Instant::now();
         loop {
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = self.node.changes.woken() => {}
-                Some(page) = self.pages.1.recv() => self.page_read(page),
+                Some(page) = self.pages.1.recv() => self.on_page_listed(page),
             }
             if self.node.changes.take_overflow() {
                 tracing::info!(
-                    "too many changes to report one by one: registering again with a full inventory"
+                    "too many changes for incremental reports; registering again for a full \
+                     chunk report"
                 );
                 return;
             }
             let start = Instant::now();
-            match self.exchange().await {
-                Ok(answer) => {
-                    if self.is_deposed(&answer) {
+            match self.send_heartbeat().await {
+                Ok(response) => {
+                    if self.is_deposed(&response) {
                         next = start + self.interval;
                         sleep(GAP_MIN).await;
                         continue;
                     }
                     self.failing = false;
-                    self.node.note_answer();
-                    if answer.register_again || self.is_new_epoch(&answer) {
-                        tracing::info!("metadata does not know this node's run: registering again");
+                    self.node.record_heartbeat_response();
+                    if response.register_again || self.is_new_epoch(&response) {
+                        tracing::info!("the metadata leader does not know this incarnation; registering \
+                         again");
                         return;
                     } else {
-                        next = if answer.more {
+                        next = if response.more {
                             start
                         } else {
                             start + self.interval
                         };
-                        self.obey(answer);
+                        self.dispatch_commands(response);
                     }
                 }
                 Err(error) => {
-                    self.note_failure("a heartbeat failed and is retried", &error);
+                    self.log_failure("heartbeat failed; retrying", &error);
                     next = start + self.interval;
                 }
             }
@@ -328,11 +336,11 @@ impl Heartbeat {
         }
     }
 
-    async fn exchange(&mut self) -> Result<HeartbeatResponse, RpcError> {
+    async fn send_heartbeat(&mut self) -> Result<HeartbeatResponse, RpcError> {
         self.refresh_usage().await;
         let unreachable = self.node.changes.take_unreachable();
         let confirmed = self.node.changes.take_confirmed();
-        let inventory_due = self.node.changes.take_inventory_due();
+        let full_report_due = self.node.changes.take_full_report_due();
         let mut request = message::heartbeat(
             &self.node,
             self.incarnation(),
@@ -340,72 +348,73 @@ impl Heartbeat {
             &unreachable,
             self.page.as_ref(),
         )?;
-        request.confirmed = confirmed
+        request.verified = confirmed
             .iter()
             .map(|id| convert::id_bytes(id.as_bytes()))
             .collect();
         request.disks = self.disks.iter().map(Into::into).collect();
-        let (carried_out, saved) = &mut self.scrub_order;
-        // The leader repeats an order until it hears that this node will not forget it.
+        let (applied, saved) = &mut self.scrub_seq;
+        // The leader repeats a command until the node reports that it is persisted.
         if self
             .node
-            .scrubs
+            .scrubbers
             .iter()
-            .any(|scrub| scrub.has_saved(*carried_out))
+            .any(|scrubber| scrubber.has_saved(*applied))
         {
-            *saved = *carried_out;
+            *saved = *applied;
         }
-        request.scrub_order = *saved;
-        request.inventory_due = inventory_due;
-        let has_page = request.inventory.is_some();
+        request.applied_scrub_command = *saved;
+        request.full_report_due = full_report_due;
+        let has_page = request.full_report.is_some();
         if !has_page && self.page.is_some() {
             self.page = None;
-            self.page_wanted = None;
+            self.requested_page = None;
         }
-        // Limited to one interval: a later heartbeat says more than a retry of this one.
-        let answer = self
+        // The deadline is one interval, because the next heartbeat supersedes a retry of this one.
+        let response = self
             .meta
             .call(self.interval.max(Duration::from_secs(1)), |mut client| {
                 let request = request.clone();
                 async move { client.heartbeat(request).await }
             })
             .await;
-        if answer.is_err() {
-            // Confirmations need not be restored: metadata asks for them again.
+        if response.is_err() {
+            // Confirmations need not be restored: the leader requests them again.
             unreachable
                 .into_iter()
-                .for_each(|peer| self.node.changes.keep_unreachable(peer));
-            if inventory_due {
-                self.node.changes.keep_inventory_due();
+                .for_each(|peer| self.node.changes.restore_unreachable(peer));
+            if full_report_due {
+                self.node.changes.restore_full_report_due();
             }
         } else if has_page {
-            crash::point(Point::InventorySent);
+            failpoint::hit(Failpoint::ChunkReportSent);
         }
-        answer
+        response
     }
 
-    fn is_deposed(&mut self, answer: &HeartbeatResponse) -> bool {
-        if self.is_former(answer.epoch) {
+    fn is_deposed(&mut self, response: &HeartbeatResponse) -> bool {
+        if self.is_stale_epoch(response.epoch) {
             return true;
         }
-        let term = (answer.epoch, answer.leader_term);
+        let term = (response.epoch, response.leader_term);
         if term < self.term {
-            tracing::debug!(?term, seen = ?self.term, "the answer of a deposed leader is ignored");
+            tracing::debug!(?term, seen = ?self.term, "ignoring a response from a deposed leader");
             return true;
         }
-        // A leader that was restarted in its term has forgotten the losses as well.
-        if term > self.term || answer.leadership != self.leadership {
+        // A leader that restarted within its term has also forgotten the lost replicas.
+        if term > self.term || response.leader_incarnation != self.leader_incarnation {
             self.term = term;
-            self.leadership = answer.leadership;
-            self.repeat_losses();
+            self.leader_incarnation = response.leader_incarnation;
+            self.resend_losses();
         }
         false
     }
 
-    /// Whether the answer comes from metadata that was given up in a restore or rescue. The node then turns to another
-    /// one and ignores all orders, because they would delete what was written since.
-    fn is_former(&mut self, epoch: u64) -> bool {
-        let seen = self.stamps.membership().map_or(0, |member| member.epoch);
+    /// Returns whether a response comes from metadata nodes that a restore or rescue has replaced.
+    /// If so, switches to another node. Their commands must be ignored because they would delete
+    /// newer data.
+    fn is_stale_epoch(&mut self, epoch: u64) -> bool {
+        let seen = self.identity.membership().map_or(0, |member| member.epoch);
         if epoch >= seen {
             return false;
         }
@@ -413,8 +422,9 @@ impl Heartbeat {
             tracing::warn!(
                 epoch,
                 seen,
-                "ignoring metadata that was replaced by a later restore: stop those metadata nodes. If no other ones are left, a \
-                 clock was wrong during a restore: run `dfs-meta rescue --epoch-above {seen}` on one that is stopped"
+                "ignoring metadata nodes that were replaced by a later restore: stop them. If \
+                 there are no other metadata nodes, a clock was wrong during the restore: \
+                 stop one and run `dfs-meta rescue --epoch-above {seen}` on it"
             );
         }
         self.failing = true;
@@ -422,31 +432,31 @@ impl Heartbeat {
         true
     }
 
-    /// Whether the metadata was restored or rescued. The node must then register again and learn its number, before it
-    /// follows any order.
-    fn is_new_epoch(&self, answer: &HeartbeatResponse) -> bool {
-        self.stamps
+    /// Returns whether the metadata was restored or rescued. If so, the node must register again to
+    /// learn its id before it executes any command.
+    fn is_new_epoch(&self, response: &HeartbeatResponse) -> bool {
+        self.identity
             .membership()
-            .is_some_and(|member| member.epoch < answer.epoch)
+            .is_some_and(|member| member.epoch < response.epoch)
     }
 
-    /// Saves the addresses of the current metadata nodes, also for the next start.
-    fn learn(&self, addresses: &[String]) {
+    /// Updates the addresses of the metadata nodes and persists them for the next start.
+    fn update_meta_addresses(&self, addresses: &[String]) {
         if !self.meta.learn(addresses) {
             return;
         }
         let node = self.node.clone();
-        let turn = self.remembering.clone();
+        let lock = self.save_addresses_lock.clone();
         let addresses = addresses.to_vec();
-        // In the background, because heartbeats must not wait for a disk that hangs.
+        // Write in the background, because heartbeats must not wait for a hung disk.
         self.node.spawn_until_stop(async move {
-            let _turn = turn.lock().await;
-            for disk in node.disks.iter() {
+            let _guard = lock.lock().await;
+            for disk in node.volumes.iter() {
                 let disk = disk.clone();
                 let addresses = addresses.clone();
                 let error = match node
                     .pool
-                    .run(move || disk.remember_metadata(&addresses))
+                    .run(move || disk.save_meta_addresses(&addresses))
                     .await
                 {
                     Ok(Ok(())) => continue,
@@ -458,135 +468,136 @@ impl Heartbeat {
         });
     }
 
-    /// Distributes the work that metadata asks for.
-    fn obey(&mut self, answer: HeartbeatResponse) {
-        self.learn(&answer.meta_addresses);
-        self.node.changes.acknowledged(answer.acked_seq);
+    /// Dispatches the commands in a heartbeat response.
+    fn dispatch_commands(&mut self, response: HeartbeatResponse) {
+        self.update_meta_addresses(&response.meta_addresses);
+        self.node.changes.acknowledge(response.acked_seq);
         self.deletes.submit(
-            answer
+            response
                 .delete
                 .iter()
                 .filter_map(|id| convert::chunk_id(id).ok()),
             self.term,
         );
-        self.repairs.submit(&answer.repair, answer.repair_streams);
-        self.node.checks.submit(
-            answer
-                .confirm
+        self.repairs.submit(&response.repair, response.repair_streams);
+        self.node.verify_queue.submit(
+            response
+                .verify
                 .iter()
                 .filter_map(|id| convert::chunk_id(id).ok()),
         );
-        if let Some(order) = answer.scrub {
-            self.order_scrub(order);
+        if let Some(command) = response.scrub {
+            self.apply_scrub_command(command);
         }
-        match answer.inventory {
-            Some(request) => self.want_page(&request),
+        match response.full_report {
+            Some(request) => self.request_page(&request),
             None => {
                 self.page = None;
-                self.page_wanted = None;
-                self.node.changes.unwatch();
+                self.requested_page = None;
+                self.node.changes.end_page();
             }
         }
     }
 
-    /// Carries out an order about scrubs, only once. It is reported when it is saved.
-    fn order_scrub(&mut self, order: v1::ScrubOrder) {
-        match ScrubOrder::try_from(order) {
-            Ok(order) if order.number == self.scrub_order.0 => {}
-            Ok(order) => {
-                self.node.scrubs.iter().for_each(|scrub| scrub.order(order));
-                self.scrub_order.0 = order.number;
+    /// Applies a scrub command exactly once. It is acknowledged after it has been persisted.
+    fn apply_scrub_command(&mut self, command: v1::ScrubCommand) {
+        match ScrubCommand::try_from(command) {
+            Ok(command) if command.seq == self.scrub_seq.0 => {}
+            Ok(command) => {
+                self.node.scrubbers.iter().for_each(|scrubber| scrubber.apply_command(command));
+                self.scrub_seq.0 = command.seq;
             }
             Err(error) => {
-                tracing::warn!(%error, "metadata sent an order that this node does not know")
+                tracing::warn!(%error, "ignoring an unknown scrub command")
             }
         }
     }
 
-    /// Starts to read a page of the inventory, unless it is already being read or waits to be sent.
-    fn want_page(&mut self, request: &InventoryRequest) {
+    /// Starts listing a full-report page, unless that page is already in progress.
+    fn request_page(&mut self, request: &ChunkReportRequest) {
         let after = match convert::chunk_id(&request.after) {
             Ok(id) => Some(id),
             Err(_) if request.after.is_empty() => None,
             Err(error) => {
-                tracing::warn!(%error, "metadata asked for a malformed page of the inventory");
+                tracing::warn!(%error, "ignoring a malformed request for a chunk report page");
                 return;
             }
         };
-        let run = request.run;
+        let run = request.report_id;
         let limit = request.limit.clamp(1, PAGE_MAX) as usize;
-        if self.page_wanted == Some((run, after)) {
+        if self.requested_page == Some((run, after)) {
             return;
         }
         self.page = None;
-        self.page_wanted = Some((run, after));
-        self.node.changes.watch();
-        let names_only = request.names_only;
+        self.requested_page = Some((run, after));
+        self.node.changes.start_page();
+        let names_only = request.ids_only;
         let node = self.node.clone();
         let pages = self.pages.0.clone();
         self.node.spawn_until_stop(async move {
-            let disks = node.disks.clone();
+            let disks = node.volumes.clone();
             let list = move || {
                 if names_only {
-                    disks.names(after, limit)
+                    disks.list_ids_only(after, limit)
                 } else {
                     disks.list(after, limit)
                 }
             };
-            let page = node.on_disk(move |_| list()).await;
-            // The receiver takes one page at a time, and lives as long as the node.
-            let _ = pages.send(Inventory { run, after, page }).await;
+            let page = node.with_engine(move |_| list()).await;
+            // The receiver lives as long as the node.
+            let _ = pages.send(ListedPage { run, after, page }).await;
         });
     }
 
-    fn page_read(&mut self, inventory: Inventory) {
-        if self.page_wanted != Some((inventory.run, inventory.after)) {
+    fn on_page_listed(&mut self, listed: ListedPage) {
+        if self.requested_page != Some((listed.run, listed.after)) {
             return;
         }
-        match &inventory.page {
+        match &listed.page {
             Ok(page) => {
                 for id in &page.damaged {
-                    tracing::warn!(chunk = %id, "a chunk has a damaged footer; it is verified");
-                    self.node.checks.suspect(*id);
+                    tracing::warn!(chunk = %id, "chunk has an invalid footer; queued for verification");
+                    self.node.verify_queue.suspect(*id);
                 }
-                self.page = Some(inventory);
+                self.page = Some(listed);
             }
             Err(error) => {
-                tracing::warn!(%error, "a page of the inventory cannot be read; metadata asks again");
-                self.page_wanted = None;
+                tracing::warn!(%error, "cannot list a chunk report page; the leader will request it again");
+                self.requested_page = None;
             }
         }
     }
 
     async fn refresh_usage(&mut self) {
-        // A disk that hangs must not silence the node. Metadata then gets the previous figures. A question that was not
-        // answered in time keeps its place in the queue of the disks, or a busy node would never get an answer.
-        let mut asking = self.asking.take().unwrap_or_else(|| {
+        // A hung disk must not block heartbeats, so the previous stats are sent on timeout. The
+        // query is kept rather than restarted, because on a busy node a new one would never reach
+        // the front of the I/O queue.
+        let mut stats_query = self.stats_query.take().unwrap_or_else(|| {
             let node = self.node.clone();
-            let scrubs = self.node.scrubs.clone();
+            let scrubbers = self.node.scrubbers.clone();
             tokio::spawn(async move {
-                node.on_disk(move |engine| Ok((engine.usage()?, message::disks(&scrubs))))
+                node.with_engine(move |engine| Ok((engine.usage()?, message::disk_reports(&scrubbers))))
                     .await
             })
         });
-        match timeout(USAGE_WAIT, &mut asking).await {
+        match timeout(USAGE_WAIT, &mut stats_query).await {
             Ok(Ok(Ok((usage, disks)))) => {
-                self.node.note_disks(&disks);
+                self.node.record_disk_reports(&disks);
                 self.usage = usage;
                 self.disks = disks;
             }
-            Ok(Ok(Err(error))) => tracing::warn!(%error, "free space is unknown"),
-            Ok(Err(error)) => tracing::warn!(%error, "free space is unknown"),
+            Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot query free space"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot query free space"),
             Err(_) => {
-                tracing::debug!("the disk is too busy to ask for free space");
-                self.asking = Some(asking);
+                tracing::debug!("the free space query timed out; sending the previous stats");
+                self.stats_query = Some(stats_query);
             }
         }
     }
 
-    /// Logs only the first of consecutive failures prominently: a change of leader is normal, and a long silence is
-    /// visible in metadata.
-    fn note_failure(&mut self, what: &str, error: &RpcError) {
+    /// Logs the first of consecutive failures at info level and the rest at debug level. Leader
+    /// changes are normal, and the leader reports unresponsive nodes.
+    fn log_failure(&mut self, what: &str, error: &RpcError) {
         if self.failing {
             tracing::debug!(%error, "{what}");
         } else {
@@ -596,8 +607,8 @@ impl Heartbeat {
     }
 }
 
-/// Whether metadata refused a registration for a reason that no retry changes.
-fn is_final(code: ErrorCode) -> bool {
+/// Returns whether a registration error is permanent.
+fn is_permanent(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::WrongCluster
@@ -609,8 +620,8 @@ fn is_final(code: ErrorCode) -> bool {
     )
 }
 
-fn membership(response: &RegisterNodeResponse) -> Result<Membership, RpcError> {
-    Ok(Membership {
+fn membership(response: &RegisterNodeResponse) -> Result<NodeMembership, RpcError> {
+    Ok(NodeMembership {
         cluster: convert::cluster_id(&response.cluster_id)?,
         node: dfs_common::NodeId(response.node_id),
         epoch: response.epoch,

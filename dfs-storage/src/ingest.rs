@@ -1,16 +1,16 @@
-//! Passes the bytes of a chunk from the network to the disk and to other nodes.
+//! Streams chunk data from the network to the local disk and to other nodes.
 //!
 //! ```text
-//! Reader ─► feed: batches of about 1/4 MiB ─┬─► queue ─► write_local (disk pool)
-//!                                           ├─► queue ─► replicate::send (node 2)
-//!                                           └─► queue ─► replicate::send (node 3)
+//! ChunkReceiver: batches of about 256 KiB ─┬─► queue ─► write_local (I/O pool)
+//!                                          ├─► queue ─► replicate::send (node 2)
+//!                                          └─► queue ─► replicate::send (node 3)
 //! ```
 //!
-//! A batch is a list of references to the received bytes: nothing is copied, however many consumers there are. A queue
-//! holds at most one chunk's worth of batches, and the bytes were taken from the memory budget before the first one was
-//! read. So a slow consumer does not hold up the others within a chunk, and cannot hold more than one chunk. Only
-//! [`Thrift`] returns some memory early. If a queue ends before the announced length, the sender gave up, and the
-//! consumers drop what they have.
+//! A batch holds references to the received buffers, so nothing is copied. Each queue holds at most
+//! one chunk, whose memory is acquired from the budget before the first byte is read. A slow
+//! consumer therefore neither blocks the others within a chunk nor holds more than one chunk. Only
+//! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
+//! sender has aborted and the consumers discard their data.
 
 use std::{
     mem,
@@ -24,8 +24,8 @@ use bytes::{Bytes, BytesMut};
 use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
-    stream::{Item, Reader},
-    traffic::{Patience, Traffic},
+    stream::{StreamItem, ChunkStreamReader},
+    stall_timeout::{StallTimeout, TrafficCounter},
     v1::PutChunkHeader,
 };
 use parking_lot::Mutex;
@@ -35,58 +35,58 @@ use tokio::{
 };
 
 use crate::{
-    budget::{Budget, Grant, Lent},
-    engine::{ChunkFacts, ChunkWriter, Finished, Held},
-    node::Node,
-    writes::WriteMark,
+    budget::{MemoryBudget, MemoryPermit, WeakPermit},
+    engine::{ChunkInfo, ChunkWriter, WriteOutcome, ChunkEntry},
+    node::StorageNode,
+    writes::WriteGuard,
 };
 
-/// Bytes gathered before they are passed on: enough to justify a thread switch, but few enough that replicas start
-/// before the primary has half of the chunk.
+/// Target batch size: large enough to amortize a thread switch, and small enough that replication
+/// starts before the primary has half of the chunk.
 pub const BATCH_BYTES: usize = 256 << 10;
-/// Smaller pieces are copied together, so that a sender of tiny pieces cannot make us keep a record for each byte.
+/// Smaller pieces are coalesced, which bounds the per-piece overhead that a sender can cause.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
-/// Bytes to wait for before each call of the engine, if they come soon. Smaller writes make the disk slow, larger ones
-/// delay the end of the chunk.
+/// Minimum size of an engine write, if the data arrives in time. Smaller writes reduce disk
+/// throughput; larger ones add latency at the end of the chunk.
 const WRITE_BYTES_MIN: usize = 2 << 20;
-/// Most bytes that are passed to the engine in one call.
+/// Maximum size of an engine write.
 pub const WRITE_BYTES_MAX: usize = 4 << 20;
 
-/// How long a write waits for more bytes, and how often a transfer checks whether others wait for memory.
-const GATHER_MAX: Duration = Duration::from_millis(500);
+/// How long a write waits for more data, and how often a transfer checks for memory contention.
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// A chunk that is not complete after this time comes over a slow link.
+/// A sender that has not completed its chunk after this time is considered slow.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// Memory that a chunk from a slow link keeps once others have been waiting for memory.
+/// Memory that a slow sender keeps once the budget is contended.
 const SLOW_BYTES: usize = 1 << 20;
 
-/// Bytes of other chunks that a sender may send between two pieces of a chunk.
-const IN_FRONT_MAX: u64 = 64 << 20;
+/// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
+const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
 
 /// Consecutive pieces of a chunk.
 pub type Batch = Vec<Bytes>;
 
-/// Length of a queue for a chunk of `length` bytes, such that adding a batch never waits.
+/// Returns a queue capacity at which sending the batches of a chunk of `length` bytes never blocks.
 #[must_use]
 pub fn queue_length(length: u32) -> usize {
     length as usize / BATCH_BYTES + 2
 }
 
-/// Number of bytes in a batch.
+/// Returns the number of bytes in a batch.
 #[must_use]
 pub fn batch_bytes(batch: &[Bytes]) -> usize {
     batch.iter().map(Bytes::len).sum()
 }
 
-/// Gathers pieces into batches.
+/// Coalesces pieces into batches.
 #[derive(Debug, Default)]
-struct Gatherer {
+struct Batcher {
     batch: Batch,
     bytes: usize,
     small: BytesMut,
 }
 
-impl Gatherer {
+impl Batcher {
     fn push(&mut self, piece: Bytes) {
         self.bytes += piece.len();
         if piece.len() < SMALL_PIECE_BYTES {
@@ -110,36 +110,37 @@ impl Gatherer {
     }
 }
 
-/// Waits for `part` of an upload or a copy, but no longer than `stall`. Time in which its connection (whose `traffic`
-/// this is) carries other chunks over a slow link does not count.
+/// Waits for the next `part` of an incoming chunk, with a stall timeout of `stall`. Time during
+/// which the connection (measured by `traffic`) carries other chunks does not count.
 ///
 /// # Errors
-/// The part did not arrive in time, or could not be read.
-pub async fn arrival<T>(
-    traffic: &Traffic,
+/// The wait timed out, or the part could not be read.
+pub async fn with_stall_timeout<T>(
+    traffic: &TrafficCounter,
     stall: Duration,
     part: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    let mut patience = Patience::new(traffic, stall, IN_FRONT_MAX).on_one_connection();
-    let silent = |late| RpcError::new(ErrorCode::TimedOut, format!("the sender stopped: {late}"));
-    patience.wait(part).await.map_err(silent)?
+    let mut patience = StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
+    let stalled = |late| RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {late}"));
+    patience.wait(part).await.map_err(stalled)?
 }
 
-/// Reads the bytes of one chunk from the network in batches.
-pub struct Feed<'a> {
-    reader: &'a mut Reader<PutChunkHeader>,
-    traffic: &'a Traffic,
+/// Reads the data of one chunk from the network in batches.
+pub struct ChunkReceiver<'a> {
+    reader: &'a mut ChunkStreamReader<PutChunkHeader>,
+    traffic: &'a TrafficCounter,
     stall: Duration,
-    left: usize,
-    gatherer: Gatherer,
+    remaining: usize,
+    batcher: Batcher,
 }
 
-impl<'a> Feed<'a> {
-    /// A feed of exactly `length` bytes from `reader`. Each part is waited for as in [`arrival`].
+impl<'a> ChunkReceiver<'a> {
+    /// Creates a receiver of exactly `length` bytes. Each read has the timeout of
+    /// [`with_stall_timeout`].
     #[must_use]
     pub fn new(
-        reader: &'a mut Reader<PutChunkHeader>,
-        traffic: &'a Traffic,
+        reader: &'a mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &'a TrafficCounter,
         length: u32,
         stall: Duration,
     ) -> Self {
@@ -147,38 +148,38 @@ impl<'a> Feed<'a> {
             reader,
             traffic,
             stall,
-            left: length as usize,
-            gatherer: Gatherer::default(),
+            remaining: length as usize,
+            batcher: Batcher::default(),
         }
     }
 
-    /// The next batch; `None` if the stream ended after exactly the announced bytes.
+    /// Returns the next batch, or `None` if the stream ended at the declared length.
     ///
     /// # Errors
-    /// The stream broke, stalled, or is longer or shorter than announced.
+    /// The stream failed, stalled, or does not match the declared length.
     pub async fn next(&mut self) -> Result<Option<Batch>, RpcError> {
         loop {
-            let item = arrival(self.traffic, self.stall, self.reader.next()).await?;
+            let item = with_stall_timeout(self.traffic, self.stall, self.reader.next()).await?;
             match item {
-                Some(Item::Data(piece)) => {
-                    let Some(left) = self.left.checked_sub(piece.len()) else {
+                Some(StreamItem::Data(piece)) => {
+                    let Some(remaining) = self.remaining.checked_sub(piece.len()) else {
                         return Err(RpcError::new(
                             ErrorCode::InvalidArgument,
-                            "more bytes than announced",
+                            "the stream exceeds the declared chunk length",
                         ));
                     };
-                    self.left = left;
-                    self.gatherer.push(piece);
-                    if self.gatherer.bytes >= BATCH_BYTES || left == 0 {
-                        return Ok(Some(self.gatherer.take()));
+                    self.remaining = remaining;
+                    self.batcher.push(piece);
+                    if self.batcher.bytes >= BATCH_BYTES || remaining == 0 {
+                        return Ok(Some(self.batcher.take()));
                     }
                 }
-                Some(Item::Header(_)) => {
-                    return Err(RpcError::new(ErrorCode::InvalidArgument, "a second header"));
+                Some(StreamItem::Header(_)) => {
+                    return Err(RpcError::new(ErrorCode::InvalidArgument, "the stream contains a second header"));
                 }
-                None if self.left == 0 => return Ok(None),
+                None if self.remaining == 0 => return Ok(None),
                 None => {
-                    let message = format!("{} bytes are missing", self.left);
+                    let message = format!("the stream ended {} bytes before the declared chunk length", self.remaining);
                     return Err(RpcError::new(ErrorCode::InvalidArgument, message));
                 }
             }
@@ -186,87 +187,91 @@ impl<'a> Feed<'a> {
     }
 }
 
-/// Reduces the memory of a chunk that comes over a slow link, when others are waiting for memory. The memory was
-/// granted for the whole chunk, so a few distant clients would hold it for minutes while nearly all of it is unused.
-pub struct Thrift<'a> {
-    budget: &'a Budget,
-    grant: Lent,
+/// Shrinks the memory permit of a slow sender when the budget is contended.
+///
+/// The permit covers the whole chunk, so a few clients on slow links would otherwise hold the
+/// budget for minutes while using almost none of it.
+pub struct SlowSenderLimiter<'a> {
+    budget: &'a MemoryBudget,
+    permit: WeakPermit,
     since: Instant,
-    saving: bool,
+    shrunk: bool,
 }
 
-impl<'a> Thrift<'a> {
-    /// For a chunk that begins now, with its `grant` from `budget`.
+impl<'a> SlowSenderLimiter<'a> {
+    /// Creates a limiter for a chunk that starts now, with its `permit` from `budget`.
     #[must_use]
-    pub fn new(budget: &'a Budget, grant: Lent) -> Self {
+    pub fn new(budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
         Self {
             budget,
-            grant,
+            permit,
             since: Instant::now(),
-            saving: false,
+            shrunk: false,
         }
     }
 
-    /// The next batch of `feed`. The previous ones were put into `queues`.
+    /// Returns the next batch from `receiver`. The previous batches must have been sent to
+    /// `queues`.
     ///
     /// # Errors
-    /// Those of [`Feed::next`].
+    /// See [`ChunkReceiver::next`].
     pub async fn next(
         &mut self,
-        feed: &mut Feed<'_>,
+        receiver: &mut ChunkReceiver<'_>,
         queues: &[mpsc::Sender<Batch>],
     ) -> Result<Option<Batch>, RpcError> {
-        if feed.left > 0 {
-            self.save(queues).await;
+        if receiver.remaining > 0 {
+            self.shrink_if_contended(queues).await;
         }
-        let mut next = pin!(feed.next());
+        let mut next = pin!(receiver.next());
         loop {
-            match timeout(GATHER_MAX, &mut next).await {
+            match timeout(BATCH_WAIT_MAX, &mut next).await {
                 Ok(batch) => return batch,
-                // A request that waits for memory may be what holds up the next batch, because they share a connection.
-                Err(_) => self.save(queues).await,
+                // A request that is waiting for memory may be blocking the next batch, because both
+                // share a connection.
+                Err(_) => self.shrink_if_contended(queues).await,
             }
         }
     }
 
-    /// Gives up most of the memory if others wait for it. From then on, the consumers should have taken all previous
-    /// batches before the next one is read.
-    async fn save(&mut self, queues: &[mpsc::Sender<Batch>]) {
-        if !self.saving && (self.since.elapsed() < SLOW_AFTER || !self.budget.contended()) {
+    /// Releases most of the permit if the sender is slow and the budget is contended. From then on,
+    /// waits for the consumers to drain their queues before each read.
+    async fn shrink_if_contended(&mut self, queues: &[mpsc::Sender<Batch>]) {
+        if !self.shrunk && (self.since.elapsed() < SLOW_AFTER || !self.budget.is_contended()) {
             return;
         }
-        let taken = async {
+        let drained = async {
             for queue in queues {
-                // A queue without a receiver holds nothing.
+                // A closed queue holds no memory.
                 drop(queue.reserve_many(queue.max_capacity()).await);
             }
         };
-        // The wait is short: a consumer that hangs is given up by its own rule, and a slow link brings little
+        // Wait only briefly: a hung consumer has its own timeout, and a slow link delivers little
         // meanwhile.
-        let taken = timeout(GATHER_MAX, taken).await.is_ok();
-        if taken && !self.saving {
-            self.saving = true;
-            self.grant.keep(SLOW_BYTES);
+        let drained = timeout(BATCH_WAIT_MAX, drained).await.is_ok();
+        if drained && !self.shrunk {
+            self.shrunk = true;
+            self.permit.shrink_to(SLOW_BYTES);
         }
     }
 }
 
-/// Receives the batches of a chunk, and combines them for larger writes.
-struct Incoming {
+/// Receives the batches of a chunk and merges them into larger writes.
+struct WriteBatcher {
     queue: mpsc::Receiver<Batch>,
-    left: usize,
+    remaining: usize,
 }
 
-impl Incoming {
+impl WriteBatcher {
     async fn next(&mut self) -> Result<Batch, RpcError> {
-        let gave_up = || RpcError::new(ErrorCode::Unavailable, "the sender gave up");
-        let mut batch = self.queue.recv().await.ok_or_else(gave_up)?;
+        let aborted = || RpcError::new(ErrorCode::Unavailable, "the sender aborted");
+        let mut batch = self.queue.recv().await.ok_or_else(aborted)?;
         let mut bytes = batch_bytes(&batch);
-        let end = Instant::now() + GATHER_MAX;
-        while bytes < self.left.min(WRITE_BYTES_MAX) {
+        let end = Instant::now() + BATCH_WAIT_MAX;
+        while bytes < self.remaining.min(WRITE_BYTES_MAX) {
             let more = if bytes < WRITE_BYTES_MIN {
                 match timeout_at(end, self.queue.recv()).await {
-                    Ok(more) => more.ok_or_else(gave_up)?,
+                    Ok(more) => more.ok_or_else(aborted)?,
                     Err(_) => break,
                 }
             } else if let Ok(more) = self.queue.try_recv() {
@@ -277,87 +282,88 @@ impl Incoming {
             bytes += batch_bytes(&more);
             batch.extend(more);
         }
-        self.left = self.left.checked_sub(bytes).ok_or_else(gave_up)?;
+        self.remaining = self.remaining.checked_sub(bytes).ok_or_else(aborted)?;
         Ok(batch)
     }
 }
 
-/// A write in progress. The disk is not touched before the first bytes, so that a chunk that has already arrived as a
-/// whole takes a single call of the engine.
-enum Writing {
-    New(ChunkFacts),
-    Begun(Box<dyn ChunkWriter>),
+/// State of a local write. The file is created lazily, so a chunk that has already arrived in full
+/// takes a single I/O job.
+enum WriteState {
+    New(ChunkInfo),
+    Started(Box<dyn ChunkWriter>),
 }
 
-/// Returns memory that work on a disk or a connection may still hold.
-pub(crate) fn give_back(memory: &Mutex<Option<Arc<Grant>>>) {
+/// Releases a permit that blocked disk or network I/O may still reference.
+pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
     drop(memory.lock().take());
 }
 
-/// Writes a chunk to the local disk while it arrives in `queue`, and notes it for metadata. `memory` is returned when
-/// all bytes are written, before the disk syncs them.
+/// Writes a chunk to a local volume as it arrives in `queue`, and records it for the next chunk
+/// report. Releases `memory` after the last write, before the sync.
 ///
 /// # Errors
-/// Those of the engine, or the sender gave up. Nothing is left behind then.
+/// The engine failed or the sender aborted. No file is left behind.
 pub async fn write_local(
-    node: &Arc<Node>,
-    facts: ChunkFacts,
+    node: &Arc<StorageNode>,
+    info: ChunkInfo,
     queue: mpsc::Receiver<Batch>,
-    mark: &WriteMark,
-    memory: Arc<Grant>,
-) -> Result<Finished, RpcError> {
-    // Work on a disk that hangs keeps everything it was given. The mutex allows taking the memory back.
+    guard: &WriteGuard,
+    memory: Arc<MemoryPermit>,
+) -> Result<WriteOutcome, RpcError> {
+    // A job on a hung disk never drops its captures, so the mutex allows releasing the permit from
+    // outside.
     let memory = Arc::new(Mutex::new(Some(memory)));
-    let held = Held {
-        id: facts.id,
-        file_id: facts.file_id,
-        length: facts.length,
+    let entry = ChunkEntry {
+        id: info.id,
+        file_id: info.file_id,
+        length: info.length,
     };
-    let mut incoming = Incoming {
+    let mut incoming = WriteBatcher {
         queue,
-        left: facts.length as usize,
+        remaining: info.length as usize,
     };
-    let mut writing = Writing::New(facts);
-    let finished = loop {
+    let mut state = WriteState::New(info);
+    let outcome = loop {
         let batch = match incoming.next().await {
             Ok(batch) => batch,
             Err(error) => {
-                // Dropping a writer removes its file, which is disk work too.
-                node.pool.run(move || drop(writing)).await?;
+                // Dropping a writer deletes its file, which is disk I/O.
+                node.pool.run(move || drop(state)).await?;
                 return Err(error);
             }
         };
-        let is_last = incoming.left == 0;
-        let lent = memory.clone();
-        let disks = node.disks.clone();
-        let disk = mark.disk().clone();
-        let step = node.on_disk(move |_| {
-            let mut writer = match writing {
-                Writing::New(facts) => disks.begin_on(&disk, facts)?,
-                Writing::Begun(writer) => writer,
+        let is_last = incoming.remaining == 0;
+        let weak_permit = memory.clone();
+        let volumes = node.volumes.clone();
+        let placement = guard.placement().clone();
+        let step = node.with_engine(move |_| {
+            let mut writer = match state {
+                WriteState::New(info) => volumes.begin_on(&placement, info)?,
+                WriteState::Started(writer) => writer,
             };
             writer.append(&batch)?;
-            // Freed before the fsync, because others may be waiting for the memory.
+            // Free the data before the fsync, because other requests may be waiting for memory.
             drop(batch);
             if !is_last {
-                return Ok(ControlFlow::Continue(Writing::Begun(writer)));
+                return Ok(ControlFlow::Continue(WriteState::Started(writer)));
             }
-            give_back(&lent);
+            release_memory(&weak_permit);
             writer.finish().map(ControlFlow::Break)
         });
-        match step.await.inspect_err(|_| give_back(&memory))? {
-            ControlFlow::Continue(next) => writing = next,
-            ControlFlow::Break(finished) => break finished,
+        match step.await.inspect_err(|_| release_memory(&memory))? {
+            ControlFlow::Continue(next) => state = next,
+            ControlFlow::Break(outcome) => break outcome,
         }
     };
-    if finished == Finished::New {
-        mark.made();
+    if outcome == WriteOutcome::Created {
+        guard.mark_created();
     }
     node.counters
         .bytes_written
-        .fetch_add(held.length.into(), Ordering::Relaxed);
-    node.changes.added(held);
-    Ok(finished)
+        .fetch_add(entry.length.into(), Ordering::Relaxed);
+    node.changes.record_added(entry);
+    Ok(outcome)
 }
 
 #[cfg(test)]
@@ -366,7 +372,7 @@ mod tests {
 
     use super::*;
 
-    fn body_of(pieces: Vec<Vec<u8>>) -> Reader<PutChunkHeader> {
+    fn body_of(pieces: Vec<Vec<u8>>) -> ChunkStreamReader<PutChunkHeader> {
         let (mut sender, body) = stream::body(2 * pieces.len() + 2);
         tokio::spawn(async move {
             for piece in pieces {
@@ -377,27 +383,27 @@ mod tests {
             }
             sender.end();
         });
-        Reader::new(body)
+        ChunkStreamReader::new(body)
     }
 
-    async fn fed(pieces: Vec<Vec<u8>>, length: u32) -> Result<Vec<Batch>, RpcError> {
+    async fn receive_all(pieces: Vec<Vec<u8>>, length: u32) -> Result<Vec<Batch>, RpcError> {
         let mut reader = body_of(pieces);
-        let traffic = Traffic::default();
-        let mut feed = Feed::new(&mut reader, &traffic, length, Duration::from_secs(1));
+        let traffic = TrafficCounter::default();
+        let mut receiver = ChunkReceiver::new(&mut reader, &traffic, length, Duration::from_secs(1));
         let mut batches = vec![];
-        while let Some(batch) = feed.next().await? {
+        while let Some(batch) = receiver.next().await? {
             batches.push(batch);
         }
         Ok(batches)
     }
 
     #[tokio::test]
-    async fn tiny_pieces_are_gathered_and_large_ones_kept() {
+    async fn small_pieces_are_coalesced_and_large_ones_kept() {
         let pieces: Vec<Vec<u8>> = (0..1000)
             .map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }])
             .collect();
         let all: Vec<u8> = pieces.concat();
-        let batches = fed(pieces, all.len() as u32).await.expect("whole");
+        let batches = receive_all(pieces, all.len() as u32).await.expect("whole");
         assert!(
             batches.iter().map(Vec::len).sum::<usize>() <= 4,
             "{batches:?}"
@@ -407,19 +413,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn wrong_lengths_and_silence_are_refused() {
+    async fn wrong_length_and_stall_are_rejected() {
         assert_eq!(
-            fed(vec![vec![1; 10]], 9).await.expect_err("long").code,
+            receive_all(vec![vec![1; 10]], 9).await.expect_err("long").code,
             ErrorCode::InvalidArgument
         );
         assert_eq!(
-            fed(vec![vec![1; 10]], 11).await.expect_err("short").code,
+            receive_all(vec![vec![1; 10]], 11).await.expect_err("short").code,
             ErrorCode::InvalidArgument
         );
         let (_sender, body) = stream::body(1);
-        let mut reader = Reader::new(body);
-        let traffic = Traffic::default();
-        let error = Feed::new(&mut reader, &traffic, 1, Duration::from_millis(10))
+        let mut reader = ChunkStreamReader::new(body);
+        let traffic = TrafficCounter::default();
+        let error = ChunkReceiver::new(&mut reader, &traffic, 1, Duration::from_millis(10))
             .next()
             .await
             .expect_err("silent");

@@ -1,12 +1,14 @@
-//! The storage node of dfs: stores chunks on disk, receives uploads and forwards them to the other replicas while they
-//! arrive, serves reads, and reports its chunks to metadata in heartbeats.
+//! The dfs storage node: stores chunks on local disks, forwards uploads to the other replicas as
+//! they arrive, serves reads, and reports its chunks to the metadata leader.
 //!
-//! ```text
-//!            rpc ──────► ingest ──► engine (on the disk pool)
-//!             │             └─────► replicate ──► other nodes
-//!   metadata ◄┤ outbox, heartbeat ◄── changes
-//!        └────► worker (deletes, repairs, checks), scrub ──► disks, engine, replicate
-//! ```
+//! | module | responsibility |
+//! |---|---|
+//! | [`engine`] | chunk files on one volume |
+//! | [`volume`] | data directories, their identity and health |
+//! | [`service`] | gRPC services and the upload pipeline |
+//! | [`report`] | registration, heartbeats and chunk reports |
+//! | [`tasks`] | deletion, repair, verification, scrub, quarantine, volume monitoring |
+//! | [`node`], [`server`] | shared state, startup and shutdown |
 
 mod beside;
 pub mod budget;

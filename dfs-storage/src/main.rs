@@ -1,19 +1,19 @@
-//! `dfs-storage`: see the library.
+//! The `dfs-storage` binary.
 
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
-use dfs_common::{config::LogFormat, crash, limits};
+use dfs_common::{config::LogFormat, failpoint, rlimit};
 use dfs_storage::{
     config::Config,
-    server::{self, Server, ServerError},
+    server::{self, StorageServer, ServerError},
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     let config = Config::load(std::env::args_os()).unwrap_or_else(|error| error.exit());
-    let armed = match crash::arm() {
+    let armed = match failpoint::arm() {
         Ok(armed) => armed,
         Err(error) => {
             eprintln!("dfs-storage: {error}");
@@ -29,30 +29,30 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(config: &Config, armed: Option<crash::Armed>) -> anyhow::Result<()> {
+fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
     start_log(config)?;
     if let Some(armed) = armed {
         tracing::warn!("{armed}");
     }
     keep_large_buffers();
-    if let Err(error) = limits::allow_open_files() {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
+    if let Err(error) = rlimit::raise_open_file_limit() {
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
-    // The disk pool limits the number of blocking threads, the runtime does not: threads that hang on a dead disk must
-    // not keep others from running.
+    // The I/O pool limits blocking threads, not the runtime: threads stuck on a dead disk must not
+    // starve the others.
     let runtime = dfs_proto::runtime::builder(config.worker_threads)
         .thread_name("dfs-storage")
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(serve(config));
-    // A disk that hangs must not keep the process alive.
+    // A hung disk must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_millis(500));
     result
 }
 
-/// Keeps the 1 MiB buffers of network messages in the process when they are freed. By default glibc maps and unmaps
-/// each one, and the page faults cost about a tenth of all CPU time. There are few arenas, because memory that was
-/// freed in one cannot be used by another.
+/// Tunes glibc to retain freed 1 MiB network buffers. By default it maps and unmaps each one, and
+/// the page faults cost about 10 % of CPU time. Arenas are limited because memory freed in one
+/// cannot be reused by another.
 fn keep_large_buffers() {
     for (option, value) in [
         (libc::M_MMAP_THRESHOLD, 32 << 20),
@@ -61,7 +61,7 @@ fn keep_large_buffers() {
     ] {
         // SAFETY: mallopt only sets parameters of the allocator, and no other thread runs yet.
         if unsafe { libc::mallopt(option, value) } == 0 {
-            tracing::debug!(option, value, "the allocator refuses an option");
+            tracing::debug!(option, value, "mallopt rejected an option");
         }
     }
 }
@@ -69,8 +69,7 @@ fn keep_large_buffers() {
 fn start_log(config: &Config) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(&config.log)
         .with_context(|| format!("--log {:?} is invalid", config.log))?;
-    // If the log cannot be written (its disk is full), the library reports that with eprintln, which panics. The
-    // process would end with its log.
+    // By default a failed log write (disk full) is reported with `eprintln!`, which would panic.
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -83,10 +82,10 @@ fn start_log(config: &Config) -> anyhow::Result<()> {
 }
 
 async fn serve(config: &Config) -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("cannot watch for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot watch for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
     let started = tokio::select! {
-        server = Server::start(config) => Some(server.map_err(plain)?),
+        server = StorageServer::start(config) => Some(server.map_err(plain)?),
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
     };
@@ -99,12 +98,12 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    tracing::info!("storage node ends");
+    tracing::info!("storage node is shutting down");
     server.stop().await;
     result
 }
 
-/// Errors of the server already name their causes; a chain would name them twice.
+/// Drops the source chain, because server errors already include their causes in the message.
 fn plain(error: ServerError) -> anyhow::Error {
     anyhow::Error::msg(error.to_string())
 }

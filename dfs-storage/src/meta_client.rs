@@ -9,11 +9,11 @@ use std::{future::Future, num::NonZeroUsize, time::Duration};
 
 use dfs_common::{
     ErrorCode,
-    backoff::{Backoff, Policy},
+    backoff::{Backoff, BackoffPolicy},
 };
 use dfs_proto::{
-    status::{RpcError, within},
-    transport::{self, Channels},
+    status::{RpcError, with_timeout},
+    transport::{self, ChannelPool},
     v1::metadata_service_client::MetadataServiceClient,
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -38,8 +38,8 @@ pub type Client = MetadataServiceClient<Channel>;
 pub struct MetaClient {
     seeds: Vec<String>,
     attempt_timeout: Duration,
-    backoff: Policy,
-    channels: Channels,
+    backoff: BackoffPolicy,
+    channels: ChannelPool,
     state: Mutex<State>,
 }
 
@@ -59,7 +59,7 @@ impl MetaClient {
     pub fn new(
         seeds: Vec<String>,
         attempt_timeout: Duration,
-        backoff: Policy,
+        backoff: BackoffPolicy,
     ) -> Result<Self, RpcError> {
         for address in &seeds {
             transport::check_address(address).map_err(|e| invalid(e.to_string()))?;
@@ -77,7 +77,7 @@ impl MetaClient {
             seeds,
             attempt_timeout,
             backoff,
-            channels: Channels::new(CHANNELS_MAX, CONNECT_TIMEOUT),
+            channels: ChannelPool::new(CHANNELS_MAX, CONNECT_TIMEOUT),
             state,
         })
     }
@@ -137,8 +137,8 @@ impl MetaClient {
             let limit = self
                 .attempt_timeout
                 .min(end.saturating_duration_since(Instant::now()));
-            let error = match within(limit, operation(client)).await {
-                Ok(answer) => return Ok(answer),
+            let error = match with_timeout(limit, operation(client)).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             let at_once = match (error.code, &error.leader) {
@@ -221,7 +221,7 @@ mod tests {
 
     fn client() -> MetaClient {
         let seeds = ["a:1", "b:1", "c:1"].map(String::from).to_vec();
-        MetaClient::new(seeds, Duration::from_secs(1), Policy::default()).expect("good addresses")
+        MetaClient::new(seeds, Duration::from_secs(1), BackoffPolicy::default()).expect("good addresses")
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn bad_addresses_are_refused() {
         for seeds in [vec![], vec!["nonsense".to_owned()]] {
-            assert!(MetaClient::new(seeds, Duration::from_secs(1), Policy::default()).is_err());
+            assert!(MetaClient::new(seeds, Duration::from_secs(1), BackoffPolicy::default()).is_err());
         }
     }
 }

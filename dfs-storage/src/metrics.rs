@@ -1,46 +1,46 @@
-//! Figures of this node. Those of its disks are what the last heartbeat has said, because a disk that hangs must not
-//! silence the metrics too.
+//! Prometheus metrics of a storage node. Volume stats come from the last heartbeat, so a hung disk
+//! cannot block a scrape.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
-use dfs_common::disk::{DiskReport, ScrubPass};
-use dfs_proto::metrics::{Registry, Sheet, figures};
+use dfs_common::disk_report::{DiskReport, ScrubPass};
+use dfs_proto::metrics::{Registry, MetricWriter, register_collector};
 
-use crate::node::Node;
+use crate::node::StorageNode;
 
-/// Adds the figures of `node` to `registry`.
-pub(crate) fn register(registry: &mut Registry, node: &Arc<Node>) {
+/// Registers the metrics of `node`.
+pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
     let node = node.clone();
-    figures(registry, move |sheet| {
-        let (reports, answered) = node.last_heartbeat();
-        if let Some(answered) = answered {
-            sheet.gauge(
+    register_collector(registry, move |collector| {
+        let (reports, last_response) = node.last_heartbeat();
+        if let Some(last_response) = last_response {
+            collector.gauge(
                 "dfs_storage_heartbeat_age_seconds",
-                "Time since the metadata leader has answered a heartbeat of this node",
-                answered.elapsed().as_secs_f64(),
+                "Time since the metadata leader last responded to a heartbeat from this node",
+                last_response.elapsed().as_secs_f64(),
             );
         }
-        disks(sheet, &reports);
-        scrubs(sheet, &reports);
-        syncs(sheet, &node);
+        disks(collector, &reports);
+        scrubbers(collector, &reports);
+        syncs(collector, &node);
         let counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = &node.counters;
-        sheet.counter(
+        collector.counter(
             "dfs_storage_written_bytes",
             "Bytes of chunks stored",
             counter(&counters.bytes_written),
         );
         let help = "Bytes of chunks sent to readers and to other nodes";
-        sheet.counter(
+        collector.counter(
             "dfs_storage_read_bytes",
             help,
             counter(&counters.bytes_read),
         );
-        let help = "Bytes sent to other nodes to replace or move copies";
-        sheet.counter(
+        let help = "Bytes sent to other nodes to repair or move replicas";
+        collector.counter(
             "dfs_storage_repair_sent_bytes",
             help,
             counter(&counters.repair_bytes),
@@ -52,8 +52,8 @@ fn label(report: &DiskReport) -> [(&'static str, &str); 1] {
     [("disk", &report.path)]
 }
 
-fn disks(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
-    sheet.gauges(
+fn disks(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
+    collector.gauges(
         "dfs_disk_serving",
         "1 if the data directory is in service, 0 if it has failed",
         reports
@@ -61,7 +61,7 @@ fn disks(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
             .map(|report| (label(report), u64::from(report.failure.is_none()))),
     );
     let mut each = |name, help, value: fn(&DiskReport) -> u64| {
-        sheet.gauges(
+        collector.gauges(
             name,
             help,
             reports.iter().map(|report| (label(report), value(report))),
@@ -74,7 +74,7 @@ fn disks(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
     );
     each(
         "dfs_disk_capacity_bytes",
-        "Bytes of chunks that fit into the data directory",
+        "Capacity of the data directory for chunks",
         |report| report.capacity_bytes,
     );
     each(
@@ -83,41 +83,41 @@ fn disks(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
         |report| report.chunk_count,
     );
     each(
-        "dfs_disk_quarantined_copies",
-        "Bad copies that were set aside",
+        "dfs_disk_quarantined_replicas",
+        "Corrupt replicas in quarantine",
         |report| report.quarantined.0,
     );
 }
 
-/// The pass in progress, or the last one.
+/// Returns the pass in progress, or the last one.
 fn pass(report: &DiskReport) -> ScrubPass {
-    let scrub = &report.scrub;
-    match scrub.last {
-        Some(last) if scrub.started_ns == 0 => last,
+    let scrubber = &report.scrub;
+    match scrubber.last {
+        Some(last) if scrubber.started_ns == 0 => last,
         _ => ScrubPass {
-            chunks: scrub.chunks,
-            bad: scrub.bad,
+            chunks: scrubber.chunks,
+            bad: scrubber.bad,
             ..ScrubPass::default()
         },
     }
 }
 
-fn scrubs(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
-    sheet.gauges(
+fn scrubbers(collector: &mut MetricWriter<'_>, reports: &[DiskReport]) {
+    collector.gauges(
         "dfs_disk_scrub_chunks",
         "Chunks verified by the current scrub, or by the last one if none is running",
         reports
             .iter()
             .map(|report| (label(report), pass(report).chunks)),
     );
-    sheet.gauges(
-        "dfs_disk_scrub_bad_copies",
-        "Bad copies found by the current scrub, or by the last one if none is running",
+    collector.gauges(
+        "dfs_disk_scrub_corrupt_replicas",
+        "Corrupt replicas found by the current scrub, or by the last one if none is running",
         reports
             .iter()
             .map(|report| (label(report), pass(report).bad)),
     );
-    sheet.gauges(
+    collector.gauges(
         "dfs_disk_scrub_end_timestamp_seconds",
         "End of the last complete scrub, seconds since the Unix epoch",
         reports
@@ -126,13 +126,13 @@ fn scrubs(sheet: &mut Sheet<'_>, reports: &[DiskReport]) {
     );
 }
 
-fn syncs(sheet: &mut Sheet<'_>, node: &Node) {
+fn syncs(collector: &mut MetricWriter<'_>, node: &StorageNode) {
     let disks: Vec<_> = node
-        .disks
+        .volumes
         .iter()
-        .map(|disk| (disk.path().display().to_string(), disk.syncs()))
+        .map(|disk| (disk.path().display().to_string(), disk.sync_latency()))
         .collect();
-    sheet.histograms(
+    collector.histograms(
         "dfs_disk_sync_duration_seconds",
         "Time to make a chunk durable after its last byte was written",
         disks.iter().map(|(path, syncs)| ([("disk", path)], *syncs)),

@@ -1,4 +1,4 @@
-//! State that all parts of a storage node share.
+//! State shared by the services and background tasks of a storage node.
 
 use std::{
     num::NonZeroUsize,
@@ -11,79 +11,79 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode,
-    crash::{self, Point},
-    disk::DiskReport,
+    failpoint::{self, Failpoint},
+    disk_report::DiskReport,
 };
-use dfs_proto::{status::RpcError, transport::Channels};
+use dfs_proto::{status::RpcError, transport::ChannelPool};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    budget::Budgets,
+    budget::NodeBudgets,
     buffers::BufferPool,
-    changes::{BadCopy, Changes},
-    data_dir::Membership,
-    disks::{Disk, Disks},
+    changes::{CorruptReplica, ChangeTracker},
+    data_dir::NodeMembership,
+    disks::{Volume, VolumeSet},
     engine::{ChunkEngine, EngineError},
     outbox::Outbox,
-    pool::DiskPool,
-    scrub::Scrub,
-    worker::checks::Checks,
-    writes::Writes,
+    pool::IoPool,
+    scrub::Scrubber,
+    worker::checks::VerifyQueue,
+    writes::InflightWrites,
 };
 
-/// Most unused read buffers that are kept, each of 1 MiB.
+/// Maximum number of idle 1 MiB read buffers.
 const BUFFERS_KEPT: usize = 16;
-/// Time to connect to another storage node: much shorter than a client waits for its answer.
+/// Timeout for connecting to another storage node; much shorter than a client's request timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most connections that are kept. A node talks to every other node of its cluster sooner or later.
+/// Maximum number of cached connections. A node eventually talks to every other storage node.
 const PEERS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
-/// Limits for transfers of chunks.
+/// Timeouts and options for chunk transfers.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// How long a peer or client may make no progress before it is given up.
+pub struct TransferLimits {
+    /// How long a peer or client may make no progress before the transfer is aborted.
     pub stall: Duration,
-    /// The same, while others wait for the memory that it holds.
+    /// The stall timeout while other requests are waiting for the transfer's memory.
     pub stall_contended: Duration,
-    /// Longest time from the last byte of an upload to its answer.
-    pub answer: Duration,
-    /// Whether the node checks block checksums before it sends data. Readers always check them.
+    /// Maximum time from the last byte of an upload to its response.
+    pub response: Duration,
+    /// Whether the node verifies block checksums before sending data. Clients always verify them.
     pub verify_reads: bool,
 }
 
-impl Default for Limits {
+impl Default for TransferLimits {
     fn default() -> Self {
         Self {
             stall: Duration::from_secs(10),
             stall_contended: Duration::from_secs(2),
-            answer: Duration::from_secs(30),
+            response: Duration::from_secs(30),
             verify_reads: false,
         }
     }
 }
 
-/// Counters since the start.
+/// Transfer counters since process start.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct TransferCounters {
     /// Bytes of chunks stored.
     pub bytes_written: AtomicU64,
     /// Bytes of chunks sent to readers and to other nodes.
     pub bytes_read: AtomicU64,
-    /// Bytes sent to other nodes to replace or move copies; part of `bytes_read`.
+    /// Bytes sent to other nodes to repair or move replicas; included in `bytes_read`.
     pub repair_bytes: AtomicU64,
     /// Chunk streams in progress.
     pub streams: AtomicU32,
-    /// For chunks that are being copied to other nodes: the bytes that have arrived there.
+    /// Bytes that the targets of running repairs have received so far.
     pub arrived_bytes: AtomicU64,
 }
 
-/// Counts a stream until this is dropped.
+/// Counts a stream as active until dropped.
 #[derive(Debug)]
-pub struct StreamMark(Arc<Node>);
+pub struct StreamGuard(Arc<StorageNode>);
 
-impl Drop for StreamMark {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.0.counters.streams.fetch_sub(1, Ordering::Relaxed);
     }
@@ -91,81 +91,81 @@ impl Drop for StreamMark {
 
 /// A running storage node.
 #[derive(Debug)]
-pub struct Node {
+pub struct StorageNode {
     /// Name of the node.
     pub name: String,
     /// Set at the first registration, or at start from the data directory.
-    pub membership: OnceLock<Membership>,
-    /// Number of the current registration; 0 before the first.
+    pub membership: OnceLock<NodeMembership>,
+    /// Incarnation of the current registration; 0 before the first.
     pub incarnation: AtomicU64,
-    /// The disks, with all chunks of the node.
-    pub disks: Arc<Disks>,
-    /// The scrub of each disk, in the order of `disks`.
-    pub scrubs: Vec<Arc<Scrub>>,
-    /// Copies that have to be verified.
-    pub checks: Checks,
-    /// Signals that a copy was moved to quarantine.
+    /// The volumes, which store all chunks of the node.
+    pub volumes: Arc<VolumeSet>,
+    /// The scrubber of each volume, in the order of `volumes`.
+    pub scrubbers: Vec<Arc<Scrubber>>,
+    /// Replicas waiting for verification.
+    pub verify_queue: VerifyQueue,
+    /// Notified when a replica is quarantined.
     pub quarantined: Notify,
-    /// Runs the work on the disks.
-    pub pool: DiskPool,
+    /// Runs disk I/O.
+    pub pool: IoPool,
     /// Memory budgets.
-    pub budgets: Budgets,
+    pub budgets: NodeBudgets,
     /// Buffers for reads.
     pub buffers: Arc<BufferPool>,
     /// Connections to other storage nodes.
-    pub peers: Channels,
+    pub peers: ChannelPool,
     /// Changes to report in heartbeats.
-    pub changes: Changes,
-    /// The state of the disks in the last heartbeat, and when metadata has answered one.
-    beat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
-    /// Reports to metadata.
+    pub changes: ChangeTracker,
+    /// The volume reports of the last heartbeat, and the time of the last heartbeat response.
+    last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
+    /// Queued reports to the metadata leader.
     pub outbox: Outbox,
-    /// Counters since the start.
-    pub counters: Counters,
-    /// Limits for transfers of chunks.
-    pub limits: Limits,
-    /// Every task that outlives its request.
+    /// Transfer counters since process start.
+    pub counters: TransferCounters,
+    /// Timeouts and options for chunk transfers.
+    pub limits: TransferLimits,
+    /// Tracks every task that outlives its request.
     pub tasks: TaskTracker,
     /// Cancelled at shutdown.
     pub stop: CancellationToken,
     /// Writes in progress.
-    pub writes: Writes,
+    pub writes: InflightWrites,
 }
 
-impl Node {
-    /// A node with the disks of `scrubs`.
+impl StorageNode {
+    /// Creates a node with the volumes of `scrubbers`.
     #[must_use]
     pub fn new(
         name: String,
-        scrubs: Vec<Arc<Scrub>>,
-        pool: DiskPool,
+        scrubbers: Vec<Arc<Scrubber>>,
+        pool: IoPool,
         memory: usize,
-        limits: Limits,
+        limits: TransferLimits,
         outbox: Outbox,
     ) -> Self {
-        let disks = Arc::new(Disks::new(
-            scrubs.iter().map(|scrub| scrub.disk().clone()).collect(),
+        let volumes = Arc::new(VolumeSet::new(
+            scrubbers.iter().map(|scrubber| scrubber.volume().clone()).collect(),
         ));
         Self {
             name,
             membership: OnceLock::new(),
             incarnation: AtomicU64::new(0),
-            disks,
-            scrubs,
-            checks: Checks::default(),
+            volumes,
+            scrubbers,
+            verify_queue: VerifyQueue::default(),
             quarantined: Notify::new(),
             pool,
-            budgets: Budgets::new(memory),
+            budgets: NodeBudgets::new(memory),
             buffers: BufferPool::new(BUFFERS_KEPT),
-            peers: Channels::new(PEERS_MAX, CONNECT_TIMEOUT),
-            changes: Changes::new(),
-            beat: Mutex::default(),
+            peers: ChannelPool::new(PEERS_MAX, CONNECT_TIMEOUT),
+            changes: ChangeTracker::new(),
+            last_heartbeat: Mutex::default(),
             outbox,
-            counters: Counters::default(),
+            counters: TransferCounters::default(),
             limits,
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
-            writes: Writes::default(),
+            writes: InflightWrites::default(),
         }
     }
 
@@ -176,78 +176,79 @@ impl Node {
             .spawn(async move { stop.run_until_cancelled(task).await });
     }
 
-    /// The state of the disks in the last heartbeat, and when metadata has last answered one.
+    /// Returns the volume reports of the last heartbeat, and the time of the last heartbeat
+    /// response.
     #[must_use]
     pub fn last_heartbeat(&self) -> (Vec<DiskReport>, Option<Instant>) {
-        self.beat.lock().clone()
+        self.last_heartbeat.lock().clone()
     }
 
-    /// Notes what a heartbeat says about the disks.
-    pub(crate) fn note_disks(&self, disks: &[DiskReport]) {
-        self.beat.lock().0 = disks.to_vec();
+    /// Caches the volume reports for the metrics.
+    pub(crate) fn record_disk_reports(&self, volumes: &[DiskReport]) {
+        self.last_heartbeat.lock().0 = volumes.to_vec();
     }
 
-    /// Notes that metadata has answered a heartbeat.
-    pub(crate) fn note_answer(&self) {
-        self.beat.lock().1 = Some(Instant::now());
+    /// Records that the leader responded to a heartbeat.
+    pub(crate) fn record_heartbeat_response(&self) {
+        self.last_heartbeat.lock().1 = Some(Instant::now());
     }
 
-    /// The cluster, and the number of this node in it.
+    /// Returns the cluster and node id.
     ///
     /// # Errors
     /// [`ErrorCode::Unavailable`] before the first registration.
-    pub fn member(&self) -> Result<Membership, RpcError> {
+    pub fn member(&self) -> Result<NodeMembership, RpcError> {
         self.membership.get().copied().ok_or_else(|| {
             RpcError::new(
                 ErrorCode::Unavailable,
-                format!("{} is not registered with metadata yet", self.name),
+                format!("{} has not registered with the metadata leader yet", self.name),
             )
         })
     }
 
-    /// Runs work on the chunks of the node on the disk pool.
+    /// Runs `work` on the node's chunk store, on the I/O pool.
     ///
     /// # Errors
-    /// The error of the engine, as an RPC error.
-    pub async fn on_disk<T: Send + 'static>(
+    /// The engine or pool error, as an RPC error.
+    pub async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn ChunkEngine) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, RpcError> {
-        let disks = self.disks.clone();
+        let volumes = self.volumes.clone();
         self.pool
-            .run(move || work(&*disks))
+            .run(move || work(&*volumes))
             .await?
-            .map_err(|error| self.wire_error(error))
+            .map_err(|error| self.to_rpc_error(error))
     }
 
-    /// Converts an engine error to an RPC error. Errors of the disk are logged here, because they concern this node.
+    /// Converts an engine error to an RPC error, and logs I/O errors locally.
     #[must_use]
-    pub fn wire_error(&self, error: EngineError) -> RpcError {
+    pub fn to_rpc_error(&self, error: EngineError) -> RpcError {
         match &error {
-            error if error.is_of_one_file() => tracing::warn!(%error, "a copy cannot be read"),
-            error if error.is_of_the_disk() => tracing::error!(%error, "the disk failed"),
-            EngineError::Io { .. } => tracing::warn!(%error, "a file cannot be used"),
+            error if error.is_file_error() => tracing::warn!(%error, "cannot read a replica"),
+            error if error.is_disk_error() => tracing::error!(%error, "disk I/O error"),
+            EngineError::Io { .. } => tracing::warn!(%error, "cannot access a file"),
             _ => {}
         }
         RpcError::new(error.code(), format!("{}: {error}", self.name))
     }
 
-    /// Whether a chunk is here, good or bad, and since when it is known to be whole (0 if unknown, see
-    /// [`Scrub::verified_ns`]). Blocks.
+    /// Returns `None` if the chunk is not stored here, otherwise the time at which it was last
+    /// known intact (0 if unknown; see [`Scrubber::verified_ns`]). Blocks.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn find(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
-        let Some(disk) = self.disks.holder(id)? else {
+    /// An I/O error.
+    pub fn stat_chunk(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
+        let Some(volume) = self.volumes.locate(id)? else {
             return Ok(None);
         };
-        let scrub = self
-            .scrubs
+        let scrubber = self
+            .scrubbers
             .iter()
-            .find(|scrub| scrub.disk().id() == disk.id());
-        let verified_ns = scrub.map_or(0, |scrub| scrub.verified_ns(id));
-        // A pass that began before the chunk was stored has not seen it.
-        let stored_ns = disk.with(|engine| engine.stored_ns(id))?;
+            .find(|scrubber| scrubber.volume().id() == volume.id());
+        let verified_ns = scrubber.map_or(0, |scrubber| scrubber.verified_ns(id));
+        // A pass that started before the chunk was stored may not have verified it.
+        let stored_ns = volume.with_engine(|engine| engine.stored_ns(id))?;
         Ok(stored_ns.map(|stored_ns| {
             if verified_ns > stored_ns {
                 verified_ns
@@ -257,82 +258,82 @@ impl Node {
         }))
     }
 
-    /// Handles a failed read of a copy on this node: a missing one is reported to metadata, and one that may be bad is
-    /// verified.
-    pub fn note_bad_copy(&self, id: ChunkId, error: &RpcError) {
+    /// Handles a failed read of a local replica: reports a missing one, and queues a possibly
+    /// corrupt one for verification.
+    pub fn on_read_error(&self, id: ChunkId, error: &RpcError) {
         match error.code {
-            ErrorCode::ChunkMissing => self.changes.removed(id),
+            ErrorCode::ChunkMissing => self.changes.record_removed(id),
             ErrorCode::Corrupt | ErrorCode::Io => {
-                tracing::warn!(chunk = %id, %error, "a copy on this node cannot be read; it is verified");
-                self.checks.suspect(id);
+                tracing::warn!(chunk = %id, %error, "cannot read a local replica; queued for verification");
+                self.verify_queue.suspect(id);
             }
             _ => {}
         }
     }
 
-    /// Reports to metadata that a bad copy was set aside, so that it is replaced.
-    pub fn copy_set_aside(&self, disk: &Disk, id: ChunkId, reason: String) {
-        crash::point(Point::CopySetAside);
-        let path = disk.path().display().to_string();
-        tracing::warn!(chunk = %id, disk = path, reason, "a corrupt copy was set aside; it is reported for repair");
-        if let Some(scrub) = self
-            .scrubs
+    /// Reports a quarantined replica to the leader, which schedules its repair.
+    pub fn on_quarantined(&self, volume: &Volume, id: ChunkId, reason: String) {
+        failpoint::hit(Failpoint::ReplicaQuarantined);
+        let path = volume.path().display().to_string();
+        tracing::warn!(chunk = %id, disk = path, reason, "quarantined a corrupt replica and reported it for repair");
+        if let Some(scrubber) = self
+            .scrubbers
             .iter()
-            .find(|scrub| scrub.disk().id() == disk.id())
+            .find(|scrubber| scrubber.volume().id() == volume.id())
         {
-            scrub.note_bad();
+            scrubber.record_corrupt();
         }
-        self.changes.set_aside(BadCopy {
+        self.changes.record_quarantined(CorruptReplica {
             id,
-            disk: disk.id(),
+            disk: volume.id(),
             path,
             reason,
         });
-        if self.disks.iter().nth(1).is_some() {
-            // Another disk may have a copy too. It no longer counts once metadata hears of this one, so verify and
-            // report it.
-            self.checks.suspect(id);
+        if self.volumes.iter().nth(1).is_some() {
+            // Another volume may hold a duplicate. The leader drops this node from the chunk's
+            // replicas on this report, so verify the duplicate and report it again.
+            self.verify_queue.suspect(id);
         }
         self.quarantined.notify_one();
     }
 
-    /// Counts a stream until the mark is dropped.
+    /// Counts a stream as active until the guard is dropped.
     #[must_use]
-    pub fn stream_mark(self: &Arc<Self>) -> StreamMark {
+    pub fn stream_guard(self: &Arc<Self>) -> StreamGuard {
         self.counters.streams.fetch_add(1, Ordering::Relaxed);
-        StreamMark(self.clone())
+        StreamGuard(self.clone())
     }
 }
 
 #[cfg(test)]
-impl Node {
-    /// A node with one disk in `dir`.
-    pub(crate) fn with_disk(dir: &std::path::Path) -> Arc<Self> {
+impl StorageNode {
+    /// Creates a node with one volume in `dir`.
+    pub(crate) fn with_one_volume(dir: &std::path::Path) -> Arc<Self> {
         let name = "storage-1";
-        let (path, opened) = crate::data_dirs::DataDirs::open(&[dir.into()], name)
+        let (path, opened) = crate::data_dirs::NodeDirs::open(&[dir.into()], name)
             .expect("opens")
             .dirs
             .remove(0);
-        let limits = crate::disks::Limits {
+        let limits = crate::disks::VolumeLimits {
             share: 1,
             ..Default::default()
         };
-        let disk = Arc::new(Disk::open(path, opened, limits));
-        let scrub = Scrub::open(
-            disk,
-            crate::scrub::Settings {
+        let volume = Arc::new(Volume::open(path, opened, limits));
+        let scrubber = Scrubber::open(
+            volume,
+            crate::scrub::ScrubSettings {
                 interval: None,
                 tranquility: 1.0,
             },
         );
-        let pool = DiskPool::new(1);
+        let pool = IoPool::new(1);
         let outbox = Outbox::new().0;
         Arc::new(Self::new(
             name.into(),
-            vec![Arc::new(scrub)],
+            vec![Arc::new(scrubber)],
             pool,
             1 << 20,
-            Limits::default(),
+            TransferLimits::default(),
             outbox,
         ))
     }
@@ -348,9 +349,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lack_of_descriptors_is_not_told_as_a_failure_of_the_disk() {
+    fn descriptor_exhaustion_is_not_logged_as_disk_failure() {
         let dir = tempfile::tempdir().expect("tmp");
-        let node = Node::with_disk(dir.path());
+        let node = StorageNode::with_one_volume(dir.path());
         for (errno, level) in [(libc::EMFILE, "WARN"), (libc::EROFS, "ERROR")] {
             let log = Arc::new(tempfile::tempfile().expect("tmp"));
             let subscriber = tracing_subscriber::fmt()
@@ -358,7 +359,7 @@ mod tests {
                 .with_ansi(false)
                 .finish();
             let error = EngineError::io("open", "x.chunk", io::Error::from_raw_os_error(errno));
-            tracing::subscriber::with_default(subscriber, || node.wire_error(error));
+            tracing::subscriber::with_default(subscriber, || node.to_rpc_error(error));
             let mut log = &*log;
             let mut text = String::new();
             log.rewind().expect("rewinds");

@@ -1,8 +1,8 @@
-//! Reports to metadata that no caller waits for: late copies, and results of repairs.
+//! Asynchronous reports to the metadata leader: acks of late replicas, and repair results.
 //!
-//! Each kind has a bounded queue, and a task that sends it with retries for a while. Reports that are lost, because a
-//! queue is full or metadata is away for long, are replaced by other means: those of copies by the differences in
-//! heartbeats, those of repairs by the end of their lease.
+//! Each kind has a bounded queue and a task that sends it with retries. A report is dropped if its
+//! queue is full or the leader stays unreachable. That is safe: incremental chunk reports also
+//! announce late replicas, and repair leases expire.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -12,91 +12,91 @@ use std::{
 use dfs_proto::v1;
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::{meta_client::MetaClient, node::Node};
+use crate::{meta_client::MetaClient, node::StorageNode};
 
-/// Most waiting reports of each kind.
+/// Capacity of each queue.
 const QUEUE: usize = 4096;
-/// Most reports in one call.
+/// Maximum number of reports per request.
 const BATCH_MAX: usize = 512;
-/// How long a batch waits for more receipts. Each call adds an entry to the metadata log, and readers have enough
-/// copies meanwhile.
+/// How long a batch waits for more replica acks. Each request adds a Raft log entry, and a quorum
+/// of replicas is already readable.
 const LINGER: Duration = Duration::from_millis(100);
 /// How long a report is retried.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 
-/// Takes reports.
+/// The sending side of the report queues.
 #[derive(Clone, Debug)]
 pub struct Outbox {
-    receipts: mpsc::Sender<v1::ChunkReceipt>,
+    acks: mpsc::Sender<v1::ReplicaAck>,
     repairs: mpsc::Sender<v1::RepairOutcome>,
 }
 
-/// The queues of an outbox, from which the reports are sent.
+/// The receiving side of the report queues.
 #[derive(Debug)]
-pub struct Queues {
-    receipts: mpsc::Receiver<v1::ChunkReceipt>,
+pub struct OutboxReceivers {
+    acks: mpsc::Receiver<v1::ReplicaAck>,
     repairs: mpsc::Receiver<v1::RepairOutcome>,
 }
 
 impl Outbox {
-    /// An outbox and its queues.
+    /// Creates an outbox and its receivers.
     #[must_use]
-    pub fn new() -> (Self, Queues) {
-        let (receipts, receipts_rx) = mpsc::channel(QUEUE);
+    pub fn new() -> (Self, OutboxReceivers) {
+        let (acks, acks_rx) = mpsc::channel(QUEUE);
         let (repairs, repairs_rx) = mpsc::channel(QUEUE);
         (
-            Self { receipts, repairs },
-            Queues {
-                receipts: receipts_rx,
+            Self { acks, repairs },
+            OutboxReceivers {
+                acks: acks_rx,
                 repairs: repairs_rx,
             },
         )
     }
 
-    /// Reports a copy that became durable after the upload was answered.
-    pub fn receipt(&self, receipt: v1::ChunkReceipt) {
-        dropped(
-            self.receipts.try_send(receipt).is_err(),
-            "receipt of a late copy",
+    /// Reports a replica that became durable after the upload response was sent.
+    pub fn report_replica(&self, ack: v1::ReplicaAck) {
+        log_if_dropped(
+            self.acks.try_send(ack).is_err(),
+            "late replica ack",
         );
     }
 
     /// Reports the outcome of a repair.
-    pub fn repaired(&self, outcome: v1::RepairOutcome) {
-        dropped(
+    pub fn report_repair(&self, outcome: v1::RepairOutcome) {
+        log_if_dropped(
             self.repairs.try_send(outcome).is_err(),
-            "result of a repair",
+            "repair result",
         );
     }
 }
 
-fn dropped(full: bool, what: &str) {
+fn log_if_dropped(full: bool, what: &str) {
     if full {
-        tracing::debug!(what, "too many reports wait for metadata, one is dropped");
+        tracing::debug!(what, "the report queue is full; dropping a report");
     }
 }
 
-impl Queues {
+impl OutboxReceivers {
     /// Starts the tasks that send the reports until the node stops.
-    pub fn run(self, node: &Arc<Node>, meta: &Arc<MetaClient>) {
-        let Self { receipts, repairs } = self;
-        node.spawn_until_stop(send_receipts(receipts, node.clone(), meta.clone()));
-        node.spawn_until_stop(send_repairs(repairs, node.clone(), meta.clone()));
+    pub fn run(self, node: &Arc<StorageNode>, meta: &Arc<MetaClient>) {
+        let Self { acks, repairs } = self;
+        node.spawn_until_stop(send_replica_acks(acks, node.clone(), meta.clone()));
+        node.spawn_until_stop(send_repair_results(repairs, node.clone(), meta.clone()));
     }
 }
 
-async fn send_receipts(
-    mut queue: mpsc::Receiver<v1::ChunkReceipt>,
-    node: Arc<Node>,
+async fn send_replica_acks(
+    mut queue: mpsc::Receiver<v1::ReplicaAck>,
+    node: Arc<StorageNode>,
     meta: Arc<MetaClient>,
 ) {
     while let Some(first) = queue.recv().await {
-        let mut receipts = vec![first];
-        // Ends early when the batch is full. The loop above notices a closed queue.
+        let mut acks = vec![first];
+        // Returns early when the batch is full. The outer loop detects a closed queue.
         let _ = timeout(LINGER, async {
-            while receipts.len() < BATCH_MAX {
+            while acks.len() < BATCH_MAX {
                 match queue.recv().await {
-                    Some(receipt) => receipts.push(receipt),
+                    Some(ack) => acks.push(ack),
                     None => break,
                 }
             }
@@ -105,7 +105,7 @@ async fn send_receipts(
         if node.member().is_err() {
             continue;
         }
-        let request = v1::CommitChunkRequest { receipts };
+        let request = v1::CommitChunkRequest { acks: acks };
         let sent = meta
             .call(RETRY_FOR, |mut client| {
                 let request = request.clone();
@@ -113,15 +113,15 @@ async fn send_receipts(
             })
             .await;
         if let Err(error) = sent {
-            tracing::info!(%error, receipts = request.receipts.len(), "late copies could not be reported; heartbeats will");
+            tracing::info!(%error, receipts = request.acks.len(), "cannot report late replicas; the next heartbeat will include them");
         }
     }
 }
 
-/// Sends outcomes as they come. Those that arrive during a call are sent together in the next one.
-async fn send_repairs(
+/// Sends repair results as they arrive, batching those that arrive during a request.
+async fn send_repair_results(
     mut queue: mpsc::Receiver<v1::RepairOutcome>,
-    node: Arc<Node>,
+    node: Arc<StorageNode>,
     meta: Arc<MetaClient>,
 ) {
     let mut outcomes = Vec::new();
@@ -132,7 +132,7 @@ async fn send_repairs(
         let request = v1::ReportRepairResultRequest {
             node_id: member.node.0,
             outcomes,
-            arrived_bytes,
+            in_flight_bytes: arrived_bytes,
         };
         let sent = meta
             .call(RETRY_FOR, |mut client| {
@@ -141,7 +141,7 @@ async fn send_repairs(
             })
             .await;
         if let Err(error) = sent {
-            tracing::info!(%error, jobs = request.outcomes.len(), "repairs could not be reported; their lease will end");
+            tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; their leases will expire");
         }
     }
 }

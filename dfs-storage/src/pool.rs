@@ -1,8 +1,8 @@
-//! Runs disk work on a bounded number of threads beside those of the runtime.
+//! A bounded thread pool for disk I/O.
 //!
-//! A call to a disk that hangs may never return. It would keep its place in the pool, and a few dozen such calls would
-//! block all work on the other disks. So each piece of work has a [`PoolPlace`] that can be taken away: the caller is
-//! told, the place is free for other work, and the result is ignored.
+//! A call to a hung disk may never return, and a few dozen such calls would exhaust the pool and
+//! block I/O on all other volumes. Each job therefore has an [`IoSlot`] that can be revoked: the
+//! caller receives an error, the slot is freed, and the job's result is discarded.
 
 use std::{cell::RefCell, sync::Arc};
 
@@ -15,82 +15,83 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Runs blocking work on tokio's blocking threads, with a limit on how many run at once. The rest waits in line. Clones
+/// Runs blocking jobs on tokio's blocking threads with bounded concurrency, in FIFO order. Clones
 /// share the pool.
 #[derive(Clone, Debug)]
-pub struct DiskPool {
+pub struct IoPool {
     permits: Arc<Semaphore>,
     threads: usize,
 }
 
 thread_local! {
-    /// The place of the work on this thread.
-    static PLACE: RefCell<Option<Arc<PoolPlace>>> = const { RefCell::new(None) };
+    /// The slot of the job running on this thread.
+    static CURRENT_SLOT: RefCell<Option<Arc<IoSlot>>> = const { RefCell::new(None) };
 }
 
-/// The place that a piece of work has in its pool.
+/// The slot that a running job occupies in the pool.
 #[derive(Debug)]
-pub struct PoolPlace {
+pub struct IoSlot {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
     abandoned: CancellationToken,
-    /// When the work has last made progress.
-    advanced: Mutex<Instant>,
+    /// When the job last made progress.
+    last_progress: Mutex<Instant>,
 }
 
-impl PoolPlace {
-    /// The place of the work that calls this; `None` outside of a pool.
+impl IoSlot {
+    /// Returns the slot of the calling job, or `None` outside the pool.
     #[must_use]
     pub fn current() -> Option<Arc<Self>> {
-        PLACE.with_borrow(Clone::clone)
+        CURRENT_SLOT.with_borrow(Clone::clone)
     }
 
-    /// Runs a part of the work that has `place`, on a thread that does nothing else. The place is not left at its end.
-    pub fn share<T>(place: Option<Arc<Self>>, part: impl FnOnce() -> T) -> T {
-        PLACE.set(place);
+    /// Runs `part` of the job that owns `slot` on a dedicated helper thread. The slot stays
+    /// occupied afterwards.
+    pub fn share<T>(slot: Option<Arc<Self>>, part: impl FnOnce() -> T) -> T {
+        CURRENT_SLOT.set(slot);
         part()
     }
 
-    /// Takes the place from work that may never end, and tells the caller that waits for it.
+    /// Revokes the slot of a job that may never finish, and fails its caller.
     pub fn abandon(&self) {
         self.abandoned.cancel();
-        self.leave();
+        self.release();
     }
 
-    /// Notes that the work makes progress, so that work on many files does not count as hanging because of their number.
-    pub(crate) fn advance(&self) {
-        *self.advanced.lock() = Instant::now();
+    /// Records progress, so that a job that processes many files is not considered hung.
+    pub(crate) fn record_progress(&self) {
+        *self.last_progress.lock() = Instant::now();
     }
 
-    /// When the work has last made progress, or when it began.
-    pub(crate) fn advanced(&self) -> Instant {
-        *self.advanced.lock()
+    /// Returns when the job last made progress, or when it started.
+    pub(crate) fn last_progress(&self) -> Instant {
+        *self.last_progress.lock()
     }
 
-    fn leave(&self) {
+    fn release(&self) {
         drop(self.permit.lock().take());
     }
 }
 
-/// Marks the thread as doing the work of `PLACE` until this is dropped.
-struct AtWork;
+/// Associates the thread with a slot, and releases the slot on drop.
+struct SlotGuard;
 
-impl AtWork {
-    fn begin(place: Arc<PoolPlace>) -> Self {
-        PLACE.set(Some(place));
+impl SlotGuard {
+    fn begin(slot: Arc<IoSlot>) -> Self {
+        CURRENT_SLOT.set(Some(slot));
         Self
     }
 }
 
-impl Drop for AtWork {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
-        if let Some(place) = PLACE.take() {
-            place.leave();
+        if let Some(slot) = CURRENT_SLOT.take() {
+            slot.release();
         }
     }
 }
 
-impl DiskPool {
-    /// A pool of `threads` threads.
+impl IoPool {
+    /// Creates a pool of `threads` threads.
     #[must_use]
     pub fn new(threads: usize) -> Self {
         let threads = threads.max(1);
@@ -100,17 +101,17 @@ impl DiskPool {
         }
     }
 
-    /// The fraction of its threads that is in use, 0 to 1.
+    /// Returns the fraction of threads in use, 0 to 1.
     #[must_use]
-    pub fn busy(&self) -> f64 {
+    pub fn utilization(&self) -> f64 {
         1.0 - self.permits.available_permits() as f64 / self.threads as f64
     }
 
-    /// Runs `work`. Work that has begun continues if the caller goes away.
+    /// Runs `work`. A job that has started runs to completion even if the caller is cancelled.
     ///
     /// # Errors
-    /// [`ErrorCode::Internal`] if the work panicked. [`ErrorCode::Unavailable`] if the process is ending, or if the
-    /// work waited for a disk that was taken out: its outcome is unknown then.
+    /// [`ErrorCode::Internal`] if the job panicked. [`ErrorCode::Unavailable`] if the process is
+    /// shutting down or the job's volume went offline, in which case its outcome is unknown.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -120,39 +121,39 @@ impl DiskPool {
             .clone()
             .acquire_owned()
             .await
-            .map_err(|_| ending())?;
+            .map_err(|_| shutting_down())?;
         let abandoned = CancellationToken::new();
         let permit = Mutex::new(Some(permit));
-        let advanced = Mutex::new(Instant::now());
-        let place = Arc::new(PoolPlace {
+        let last_progress = Mutex::new(Instant::now());
+        let slot = Arc::new(IoSlot {
             permit,
             abandoned: abandoned.clone(),
-            advanced,
+            last_progress,
         });
-        let task = dfs_proto::machine::spawn_blocking(move || {
-            let _at_work = AtWork::begin(place);
+        let task = dfs_proto::sim_hooks::spawn_blocking(move || {
+            let _guard = SlotGuard::begin(slot);
             work()
         });
         let done = tokio::select! {
-            // Checked first: a result that comes at the same moment is from a disk that no longer counts.
+            // Checked first: a simultaneous result comes from a volume that is now offline.
             biased;
             () = abandoned.cancelled() => {
-                return Err(RpcError::new(ErrorCode::Unavailable, "the disk did not answer and was taken out"));
+                return Err(RpcError::new(ErrorCode::Unavailable, "the disk stopped responding and was taken offline"));
             }
             done = task => done,
         };
         done.map_err(|error| {
             if error.is_panic() {
-                tracing::error!("disk work panicked: this is a defect of dfs");
-                RpcError::new(ErrorCode::Internal, "disk work panicked")
+                tracing::error!("a disk I/O job panicked; this is a bug in dfs");
+                RpcError::new(ErrorCode::Internal, "a disk I/O job panicked")
             } else {
-                ending()
+                shutting_down()
             }
         })
     }
 }
 
-fn ending() -> RpcError {
+fn shutting_down() -> RpcError {
     RpcError::new(ErrorCode::Unavailable, "the storage node is shutting down")
 }
 
@@ -163,8 +164,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_is_an_error_and_frees_its_place() {
-        let pool = DiskPool::new(1);
+    async fn panic_is_an_error_and_frees_the_slot() {
+        let pool = IoPool::new(1);
         let error = pool
             .run(|| panic!("boom"))
             .await
@@ -175,42 +176,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_hangs_can_lose_its_place() {
-        let pool = DiskPool::new(1);
-        let (placed, place) = mpsc::channel();
+    async fn hung_job_can_be_abandoned() {
+        let pool = IoPool::new(1);
+        let (placed, slot) = mpsc::channel();
         let (free, hanging) = mpsc::channel::<()>();
         let hung = tokio::spawn({
             let pool = pool.clone();
             async move {
                 pool.run(move || {
                     placed
-                        .send(PoolPlace::current().expect("in a pool"))
-                        .expect("somebody waits");
+                        .send(IoSlot::current().expect("in a pool"))
+                        .expect("the receiver is alive");
                     hanging.recv()
                 })
                 .await
             }
         });
-        let place = tokio::task::spawn_blocking(move || place.recv())
+        let slot = tokio::task::spawn_blocking(move || slot.recv())
             .await
             .expect("no panic")
             .expect("sent");
-        place.abandon();
-        let error = hung.await.expect("no panic").expect_err("it was told");
+        slot.abandon();
+        let error = hung.await.expect("no panic").expect_err("the job was abandoned");
         assert_eq!(error.code, ErrorCode::Unavailable);
         assert_eq!(
             pool.run(|| 7).await,
             Ok(7),
-            "while the other one still hangs"
+            "the slot is free while the job is still hung"
         );
-        free.send(()).expect("it hangs");
+        free.send(()).expect("the job is still waiting");
         assert!(
-            pool.run(PoolPlace::current)
+            pool.run(IoSlot::current)
                 .await
                 .expect("no panic")
                 .is_some()
         );
-        assert_eq!(pool.permits.available_permits(), 1, "given back once");
-        assert!(PoolPlace::current().is_none());
+        assert_eq!(pool.permits.available_permits(), 1, "released only once");
+        assert!(IoSlot::current().is_none());
     }
 }

@@ -1,12 +1,13 @@
-//! Finds what is left of a killed process whose threads wait for a disk.
+//! Detects a killed process that still holds its locks.
 //!
-//! The kernel ends such a thread only when the disk answers. Until then it keeps the files of the process open, and with
-//! them its listening socket and the locks on its data directories.
+//! A thread in uninterruptible sleep on a hung disk survives SIGKILL until the disk responds. It
+//! keeps the files of its process open, including the listening socket and the data directory
+//! locks.
 
 use std::fs;
 
-/// Pid of a process of this program that has died, but for a thread that waits for a disk. A process that has stopped in
-/// good order has given its locks back before, and holds nobody up.
+/// Returns the pid of a zombie process of this binary that holds an `flock` and has a thread in
+/// uninterruptible sleep. A process that shut down gracefully has already released its locks.
 pub(crate) fn find() -> Option<u32> {
     let name = fs::read_to_string("/proc/self/comm").ok()?;
     let locks = fs::read_to_string("/proc/locks").ok()?;

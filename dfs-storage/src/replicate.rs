@@ -1,17 +1,17 @@
-//! Sends a chunk to another node: for uploads while their bytes arrive, and for repairs.
+//! Sends a chunk to another storage node, for uploads (as the data arrives) and for repairs.
 //!
 //! ```text
-//! this node                          the other node
-//!   header + bytes  ───────────────►
-//!   bytes           ───────────────►
+//! sender                             receiver
+//!   header + data   ───────────────►
+//!   data            ───────────────►
 //!                   ◄───────────────  received = 1 MiB
 //!   ...                               ...
 //!                   ◄───────────────  received = length, done = true: durable
 //! ```
 //!
-//! It is the receiver's turn while the connection does not accept the next piece, and after all pieces were sent. A
-//! receiver that makes no progress for a while during its turn is given up. Time in which this node has nothing to send
-//! does not count.
+//! The stall timeout runs only while the sender waits for the receiver: when the connection applies
+//! backpressure, and after all data was sent. Time spent waiting for the data source does not
+//! count.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -21,7 +21,7 @@ use std::{
 use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
-    stream::{self, MessageReader, Sender},
+    stream::{self, MessageReader, BodySender},
     v1::{PutChunkHeader, ReplicateChunkResponse},
 };
 use parking_lot::Mutex;
@@ -32,190 +32,194 @@ use tokio::{
 use tonic::{body::Body, transport::Channel};
 
 use crate::{
-    budget::Budget,
+    budget::MemoryBudget,
     ingest::{Batch, batch_bytes},
 };
 
 /// gRPC path of the call.
 pub const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
-/// Most body frames that wait for the connection. The window of the stream bounds the rest.
+/// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
+/// rest.
 const FRAMES: usize = 8;
 /// How often to check for a stall.
 const TICK: Duration = Duration::from_millis(100);
-/// Longest time in total that a receiver may keep this node waiting, however steadily it creeps forward.
-const COPY_MAX: Duration = Duration::from_secs(120);
+/// Maximum total time spent waiting for a receiver, even if it makes steady progress.
+const TOTAL_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// When a receiver is given up.
-pub struct StallRule<'a> {
-    /// After this time without progress.
-    pub patience: Duration,
-    /// After this time, while others wait for memory from this budget and the receiver does not have all bytes yet. A
-    /// receiver that has all bytes holds up nobody, and a busy disk may take its time to make them durable.
-    pub contended: Option<(&'a Budget, Duration)>,
+/// Stall timeouts for the receiver of a replica.
+pub struct StallPolicy<'a> {
+    /// Maximum time without progress.
+    pub timeout: Duration,
+    /// A shorter timeout that applies while this budget is contended and the receiver does not have
+    /// all data yet. A receiver that has all data holds no memory here, and its sync may be slow.
+    pub contended: Option<(&'a MemoryBudget, Duration)>,
 }
 
-impl StallRule<'_> {
-    fn patience_now(&self, progress: &Progress) -> Duration {
+impl StallPolicy<'_> {
+    fn current_timeout(&self, progress: &Progress) -> Duration {
         match self.contended {
-            Some((budget, patience))
-                if budget.contended() && !progress.has_all.load(Ordering::Relaxed) =>
+            Some((budget, limit))
+                if budget.is_contended() && !progress.has_all.load(Ordering::Relaxed) =>
             {
-                patience
+                limit
             }
-            _ => self.patience,
+            _ => self.timeout,
         }
     }
 }
 
 struct Progress {
-    /// Whether it is the receiver's turn: to accept the next piece, or to report the outcome. It is not while we wait
-    /// for a client.
-    owes: AtomicBool,
-    /// Whether the receiver has reported that it has all bytes.
+    /// Whether the sender is waiting for the receiver, to accept data or to report the result,
+    /// rather than for the data source.
+    awaiting_receiver: AtomicBool,
+    /// Whether the receiver has acknowledged all data.
     has_all: AtomicBool,
-    /// Time of the last progress or change of turn.
+    /// Time of the last progress or change of `awaiting_receiver`.
     since: Mutex<Instant>,
 }
 
 impl Progress {
     fn new() -> Self {
         Self {
-            owes: AtomicBool::new(false),
+            awaiting_receiver: AtomicBool::new(false),
             has_all: AtomicBool::new(false),
             since: Mutex::new(Instant::now()),
         }
     }
 
-    fn turn(&self, of_receiver: bool) {
-        self.moved();
-        self.owes.store(of_receiver, Ordering::Relaxed);
+    fn set_awaiting_receiver(&self, awaiting: bool) {
+        self.touch();
+        self.awaiting_receiver.store(awaiting, Ordering::Relaxed);
     }
 
-    fn owes(&self) -> bool {
-        self.owes.load(Ordering::Relaxed)
+    fn awaiting_receiver(&self) -> bool {
+        self.awaiting_receiver.load(Ordering::Relaxed)
     }
 
-    fn moved(&self) {
+    fn touch(&self) {
         *self.since.lock() = Instant::now();
     }
 
-    fn still_for(&self) -> Duration {
+    fn idle_time(&self) -> Duration {
         self.since.lock().elapsed()
     }
 }
 
-/// Sends the chunk of `header`, whose bytes come in `queue`, and returns when the other node has stored it durably.
-/// Until then, `arrived` is called with the number of bytes that the other node has, as often as it reports them. For a
-/// small chunk, there is only the outcome.
+/// Sends the chunk described by `header`, whose data arrives in `queue`, and returns when the
+/// receiver has stored it durably.
+///
+/// `on_progress` is called with the total bytes received each time the receiver reports them. Small
+/// chunks produce no progress reports.
 ///
 /// # Errors
-/// The refusal of the other node; [`ErrorCode::Indeterminate`] if the connection broke; [`ErrorCode::TimedOut`] if it
-/// stalled; [`ErrorCode::Unavailable`] if the queue ended early.
+/// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
+/// [`ErrorCode::TimedOut`] if the receiver stalled; [`ErrorCode::Unavailable`] if `queue` closed
+/// early.
 pub async fn send(
     mut channel: Channel,
     header: PutChunkHeader,
     queue: mpsc::Receiver<Batch>,
-    rule: StallRule<'_>,
-    arrived: impl Fn(u32),
+    policy: StallPolicy<'_>,
+    on_progress: impl Fn(u32),
 ) -> Result<(), RpcError> {
     let progress = Progress::new();
     let length = header.length;
     let (sender, body) = stream::body(FRAMES);
     let exchange = async {
         let receive = async {
-            let answers = stream::call(&mut channel, stream::request(PATH, body)).await?;
-            receive(answers, length, &progress, arrived).await
+            let responses = stream::call(&mut channel, stream::request(PATH, body)).await?;
+            receive(responses, length, &progress, on_progress).await
         };
         tokio::pin!(receive);
         tokio::select! {
             biased;
-            // An outcome before everything is sent is a refusal.
+            // A result before all data was sent is a rejection.
             outcome = &mut receive => return outcome,
-            pumped = pump(sender, header, queue, &progress) => match pumped {
+            sent = send_data(sender, header, queue, &progress) => match sent {
                 Ok(()) => {}
-                Err(Pump::Abandoned) => return Err(RpcError::new(ErrorCode::Unavailable, "the sender gave up")),
-                // The answer says why the other side has closed the stream.
-                Err(Pump::Closed) => {}
+                Err(SendError::Aborted) => return Err(RpcError::new(ErrorCode::Unavailable, "the sender aborted")),
+                // The response explains why the receiver closed the stream.
+                Err(SendError::Closed) => {}
             },
         }
         receive.await
     };
     tokio::select! {
         outcome = exchange => outcome,
-        stalled = watch(&progress, &rule) => Err(stalled),
+        stalled = watch_for_stall(&progress, &policy) => Err(stalled),
     }
 }
 
-enum Pump {
-    Abandoned,
+enum SendError {
+    Aborted,
     Closed,
 }
 
-async fn pump(
-    mut sender: Sender,
+async fn send_data(
+    mut sender: BodySender,
     header: PutChunkHeader,
     mut queue: mpsc::Receiver<Batch>,
     progress: &Progress,
-) -> Result<(), Pump> {
+) -> Result<(), SendError> {
     let length = u64::from(header.length);
     let mut header = Some(header);
     let mut sent = 0;
     while sent < length {
-        let batch = queue.recv().await.ok_or(Pump::Abandoned)?;
+        let batch = queue.recv().await.ok_or(SendError::Aborted)?;
         sent += batch_bytes(&batch) as u64;
         for piece in batch {
-            progress.turn(true);
+            progress.set_awaiting_receiver(true);
             sender
                 .send::<PutChunkHeader>(header.take().as_ref(), piece)
                 .await
-                .map_err(|_| Pump::Closed)?;
+                .map_err(|_| SendError::Closed)?;
         }
-        progress.turn(false);
+        progress.set_awaiting_receiver(false);
     }
     sender.end();
-    progress.turn(true);
+    progress.set_awaiting_receiver(true);
     Ok(())
 }
 
 async fn receive(
-    answers: Body,
+    responses: Body,
     length: u32,
     progress: &Progress,
-    arrived: impl Fn(u32),
+    on_progress: impl Fn(u32),
 ) -> Result<(), RpcError> {
-    let mut answers = MessageReader::new(answers);
-    while let Some(answer) = stream::read_message::<ReplicateChunkResponse>(&mut answers).await? {
-        progress.moved();
-        if answer.done {
+    let mut responses = MessageReader::new(responses);
+    while let Some(response) = stream::read_message::<ReplicateChunkResponse>(&mut responses).await? {
+        progress.touch();
+        if response.done {
             return Ok(());
         }
         progress
             .has_all
-            .fetch_or(answer.received >= length, Ordering::Relaxed);
-        arrived(answer.received);
+            .fetch_or(response.received >= length, Ordering::Relaxed);
+        on_progress(response.received);
     }
     Err(RpcError::new(
         ErrorCode::Indeterminate,
-        "the other node ended the copy without an outcome",
+        "the receiver closed the stream without a result",
     ))
 }
 
-async fn watch(progress: &Progress, rule: &StallRule<'_>) -> RpcError {
+async fn watch_for_stall(progress: &Progress, policy: &StallPolicy<'_>) -> RpcError {
     let mut waited = Duration::ZERO;
     loop {
         sleep(TICK).await;
-        if !progress.owes() {
+        if !progress.awaiting_receiver() {
             continue;
         }
         waited += TICK;
-        let patience = rule.patience_now(progress);
-        if progress.still_for() >= patience {
-            return RpcError::new(ErrorCode::TimedOut, format!("no progress for {patience:?}"));
+        let limit = policy.current_timeout(progress);
+        if progress.idle_time() >= limit {
+            return RpcError::new(ErrorCode::TimedOut, format!("no progress for {limit:?}"));
         }
-        if waited >= COPY_MAX {
+        if waited >= TOTAL_WAIT_MAX {
             return RpcError::new(
                 ErrorCode::TimedOut,
-                format!("it kept this node waiting for {COPY_MAX:?} in all"),
+                format!("the receiver was too slow: waited {TOTAL_WAIT_MAX:?} in total"),
             );
         }
     }

@@ -1,7 +1,8 @@
-//! The gRPC services of a storage node.
+//! The gRPC services of a storage node, and the upload pipeline behind them.
 //!
-//! Calls that carry chunk bytes are intercepted and handled on raw bodies ([`dfs_proto::stream`]), because the
-//! generated server would copy the bytes. All other calls go to the generated server. Both use the same protocol.
+//! RPCs that carry chunk data are intercepted and handled on raw HTTP bodies, because the generated
+//! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
+//! same.
 
 mod check;
 mod control;
@@ -17,45 +18,45 @@ use std::{
     task::{Context, Poll},
 };
 
-use dfs_proto::{traffic::Traffic, v1::storage_service_server::StorageServiceServer};
+use dfs_proto::{stall_timeout::TrafficCounter, v1::storage_service_server::StorageServiceServer};
 use http::{Request, Response};
 use tonic::{body::Body, server::NamedService};
 use tower_service::Service;
 
-use crate::node::Node;
+use crate::node::StorageNode;
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// `dfs.v1.StorageService`.
 #[derive(Clone, Debug)]
-pub struct Storage {
-    node: Arc<Node>,
-    control: StorageServiceServer<control::Control>,
+pub struct StorageRouter {
+    node: Arc<StorageNode>,
+    control: StorageServiceServer<control::ControlService>,
 }
 
-impl Storage {
-    /// The service of `node`.
+impl StorageRouter {
+    /// Creates the service for `node`.
     #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
-        let control = StorageServiceServer::new(control::Control::new(node.clone()));
+    pub fn new(node: Arc<StorageNode>) -> Self {
+        let control = StorageServiceServer::new(control::ControlService::new(node.clone()));
         Self { node, control }
     }
 }
 
-impl NamedService for Storage {
+impl NamedService for StorageRouter {
     const NAME: &'static str = "dfs.v1.StorageService";
 }
 
-impl Service<Request<Body>> for Storage {
+impl Service<Request<Body>> for StorageRouter {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let node = self.node.clone();
         match request.uri().path() {
             "/dfs.v1.StorageService/PutChunk" => {
@@ -72,43 +73,43 @@ impl Service<Request<Body>> for Storage {
     }
 }
 
-/// The traffic of the connection on which `request` came.
-fn traffic(request: &Request<Body>) -> Traffic {
+/// Returns the traffic counter of the connection that carried `request`.
+fn traffic(request: &Request<Body>) -> TrafficCounter {
     request
         .extensions()
         .get()
         .cloned()
-        .expect("every connection is counted from its beginning")
+        .expect("every connection has a traffic counter")
 }
 
 /// `dfs.v1.ReplicationService`.
 #[derive(Clone, Debug)]
-pub struct Replication {
-    node: Arc<Node>,
+pub struct ReplicationRouter {
+    node: Arc<StorageNode>,
 }
 
-impl Replication {
-    /// The service of `node`.
+impl ReplicationRouter {
+    /// Creates the service for `node`.
     #[must_use]
-    pub fn new(node: Arc<Node>) -> Self {
+    pub fn new(node: Arc<StorageNode>) -> Self {
         Self { node }
     }
 }
 
-impl NamedService for Replication {
+impl NamedService for ReplicationRouter {
     const NAME: &'static str = "dfs.v1.ReplicationService";
 }
 
-impl Service<Request<Body>> for Replication {
+impl Service<Request<Body>> for ReplicationRouter {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let node = self.node.clone();
         Box::pin(async move {
             Ok(match request.uri().path() {
@@ -116,7 +117,7 @@ impl Service<Request<Body>> for Replication {
                     let traffic = traffic(&request);
                     replica::replicate_chunk(&node, request.into_body(), traffic)
                 }
-                _ => tonic::Status::unimplemented("no such call").into_http(),
+                _ => tonic::Status::unimplemented("unknown method").into_http(),
             })
         })
     }

@@ -1,17 +1,17 @@
-//! The scrub of a disk: reads every chunk on it in full and checks it, again and again.
+//! The scrubber: periodically reads and verifies every chunk of a volume.
 //!
 //! ```text
-//!   Waiting ──time of the next pass, or `start`──► Running: one chunk, a pause, the next, in id order ──end──► Waiting
-//!                                                     │ ▲
-//!                                                `pause` `resume`
+//!   Waiting ──interval elapsed, or `start`──► Running (in id order) ──end──► Waiting
+//!                                                │ ▲
+//!                                          `pause` `resume`
 //! ```
 //!
-//! The progress of a pass is saved in the file `SCRUB` of the data directory (see [`checkpoint`]), so that a restart
-//! continues there and reads at most `SAVE_CHUNKS` chunks twice. The length of the pauses is decided in `pace`. Reads
-//! run on the disk pool like all other disk work. A bad copy is set aside by the engine and reported by the node.
+//! Progress is saved in the volume's `SCRUB` file (see [`checkpoint`]), so a restart rereads at
+//! most `SAVE_CHUNKS` chunks. The `pace` module computes the delay between chunks. Reads run on the
+//! I/O pool. Corrupt replicas are quarantined by the engine and reported by the node.
 //!
-//! An order applies to all disks of a node. Each one saves the numbers of the last orders, so a disk that was away learns
-//! from the others what it has missed, also after a restart.
+//! A command applies to all volumes of a node. Each volume persists the sequence numbers of the
+//! last commands, so a volume that was offline catches up from the others, even after a restart.
 
 pub mod checkpoint;
 mod pace;
@@ -22,74 +22,74 @@ use std::{sync::Arc, time::Duration};
 use dfs_common::{
     ChunkId,
     clock::unix_now_ns,
-    disk::{ScrubOrder, ScrubReport, ScrubState, ScrubVerb},
+    disk_report::{ScrubCommand, ScrubReport, ScrubState, ScrubAction},
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{disks::Disk, node::Node};
-use checkpoint::{Checkpoint, Pass};
-use pace::Pace;
+use crate::{disks::Volume, node::StorageNode};
+use checkpoint::{ScrubCheckpoint, PassProgress};
+use pace::ScrubPacer;
 
-/// A pass is saved after this many chunks: a quarter of a GiB, which is read again in seconds.
+/// Progress is saved after this many chunks (256 MiB, which takes seconds to reread).
 const SAVE_CHUNKS: u64 = 64;
-/// Or after this time.
+/// Progress is also saved after this time.
 const SAVE_AFTER: Duration = if cfg!(test) {
     Duration::from_millis(20)
 } else {
     Duration::from_secs(10)
 };
 
-/// When and how a node scrubs its disks.
+/// Scrub schedule and throttling.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Settings {
-    /// Time from the start of a pass to the start of the next one; `None`: passes start only on request.
+pub struct ScrubSettings {
+    /// Time between the starts of two passes; `None` to scrub only on request.
     pub interval: Option<Duration>,
-    /// Length of the pauses as a multiple of the average time to read a chunk.
+    /// Delay between chunks, as a multiple of the average time to read one.
     pub tranquility: f64,
 }
 
-/// The scrub of one disk.
+/// The scrubber of one volume.
 #[derive(Debug)]
-pub struct Scrub {
-    disk: Arc<Disk>,
-    settings: Settings,
-    state: Mutex<State>,
+pub struct Scrubber {
+    volume: Arc<Volume>,
+    settings: ScrubSettings,
+    state: Mutex<ScrubberState>,
     wake: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    checkpoint: Checkpoint,
-    pace: Pace,
-    /// Whether an important change has not been saved yet.
+struct ScrubberState {
+    checkpoint: ScrubCheckpoint,
+    pace: ScrubPacer,
+    /// Whether the checkpoint must be saved immediately.
     unsaved: bool,
-    /// Whether the disk had no saved state when it was last taken into use.
+    /// Whether the volume had no checkpoint when it last came online.
     is_new: bool,
-    /// Number of the last order that is saved on the disk.
+    /// Sequence number of the last persisted command.
     saved: u64,
 }
 
-/// What to do next.
+/// The next step of the scrubber.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Next {
-    /// Rest for this long, unless an order comes.
-    Rest(Duration),
-    /// Read the chunk after this one.
+enum ScrubStep {
+    /// Sleep for this long, or until a command arrives.
+    Sleep(Duration),
+    /// Verify the chunk after this id.
     Read(Option<ChunkId>),
 }
 
-/// Longest rest. The wall clock may be changed, so it is not trusted for longer.
-const REST_MAX: Duration = Duration::from_secs(60);
+/// Maximum sleep time, after which the wall clock is read again because it may have been adjusted.
+const SLEEP_MAX: Duration = Duration::from_secs(60);
 
-impl Scrub {
-    /// The scrub of `disk`, in the state in which it was saved. Reads the checkpoint, so it blocks.
+impl Scrubber {
+    /// Creates the scrubber of `volume` from its checkpoint. Blocks.
     #[must_use]
-    pub fn open(disk: Arc<Disk>, settings: Settings) -> Self {
-        let (checkpoint, is_new) = load(&disk, settings);
-        let pace = Pace::new(settings.tranquility);
-        let saved = checkpoint.ordered;
-        let state = State {
+    pub fn open(volume: Arc<Volume>, settings: ScrubSettings) -> Self {
+        let (checkpoint, is_new) = load(&volume, settings);
+        let pace = ScrubPacer::new(settings.tranquility);
+        let saved = checkpoint.last_command;
+        let state = ScrubberState {
             checkpoint,
             pace,
             unsaved: true,
@@ -97,80 +97,80 @@ impl Scrub {
             saved,
         };
         Self {
-            disk,
+            volume,
             settings,
             state: Mutex::new(state),
             wake: Notify::new(),
         }
     }
 
-    /// Loads the saved state from a disk that has come back, and carries out the orders given since it was saved.
-    /// Blocks.
+    /// Reloads the checkpoint of a volume that is back online, and applies the commands that it
+    /// missed. Blocks.
     pub fn reload(&self) {
-        let (checkpoint, is_new) = load(&self.disk, self.settings);
+        let (checkpoint, is_new) = load(&self.volume, self.settings);
         {
             let mut state = self.state();
-            // It was given all orders in the meantime, but could not save them.
+            // The in-memory state includes all commands received while the volume was offline.
             let latest = std::mem::replace(&mut state.checkpoint, checkpoint);
             state.is_new = is_new;
-            state.saved = checkpoint.ordered;
+            state.saved = checkpoint.last_command;
             state.unsaved = true;
             state.catch_up(&latest);
         }
         self.wake.notify_one();
     }
 
-    /// Number of the last order that was carried out; 0 for none.
-    pub(crate) fn ordered(&self) -> u64 {
-        self.state().checkpoint.ordered
+    /// Returns the sequence number of the last applied command, or 0.
+    pub(crate) fn last_command(&self) -> u64 {
+        self.state().checkpoint.last_command
     }
 
-    /// Whether the order `number` was the last one, and is saved on this disk.
+    /// Returns whether `number` is the last command persisted on this volume.
     pub(crate) fn has_saved(&self, number: u64) -> bool {
         self.state().saved == number
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ScrubberState> {
         self.state.lock()
     }
 
-    /// The disk.
+    /// Returns the volume.
     #[must_use]
-    pub fn disk(&self) -> &Arc<Disk> {
-        &self.disk
+    pub fn volume(&self) -> &Arc<Volume> {
+        &self.volume
     }
 
-    /// Carries out an order. The change is saved a moment later, or when the disk has come back.
-    pub fn order(&self, ScrubOrder { number, verb }: ScrubOrder) {
+    /// Applies a command. It is persisted shortly afterwards, or when the volume is back online.
+    pub fn apply_command(&self, ScrubCommand { seq: number, action: verb }: ScrubCommand) {
         {
             let mut state = self.state();
             match verb {
-                ScrubVerb::Start => {
+                ScrubAction::Start => {
                     state.begin(unix_now_ns());
-                    state.checkpoint.started = number;
+                    state.checkpoint.last_start_command = number;
                 }
-                ScrubVerb::Pause => state.checkpoint.paused = true,
-                ScrubVerb::Resume => state.checkpoint.paused = false,
+                ScrubAction::Pause => state.checkpoint.paused = true,
+                ScrubAction::Resume => state.checkpoint.paused = false,
             }
-            state.checkpoint.ordered = number;
+            state.checkpoint.last_command = number;
             state.unsaved = true;
         }
-        tracing::info!(disk = %self.disk.path().display(), ?verb, "order about the scrub");
+        tracing::info!(disk = %self.volume.path().display(), ?verb, "received a scrub command");
         self.wake.notify_one();
     }
 
-    /// Counts a bad copy on this disk that was set aside, whoever found it.
-    pub fn note_bad(&self) {
+    /// Counts a corrupt replica on this volume, whether the scrubber or a reader found it.
+    pub fn record_corrupt(&self) {
         if let Some(pass) = &mut self.state().checkpoint.pass {
             pass.bad += 1;
         }
     }
 
-    /// The current state of the scrub.
+    /// Returns the current scrub status.
     #[must_use]
     pub fn report(&self) -> ScrubReport {
         let state = self.state();
-        let Checkpoint {
+        let ScrubCheckpoint {
             paused,
             next_ns,
             pass,
@@ -210,8 +210,8 @@ impl Scrub {
         }
     }
 
-    /// Start of the last pass that has verified the chunk, which was whole at that time or later; 0 if no pass has come
-    /// to it.
+    /// Returns the start time of the last pass that covered the chunk, in nanoseconds since the
+    /// Unix epoch, or 0 if there is none. The chunk was intact at or after that time.
     #[must_use]
     pub fn verified_ns(&self, id: ChunkId) -> i64 {
         let state = self.state();
@@ -224,18 +224,19 @@ impl Scrub {
             .unwrap_or(0)
     }
 
-    fn next(&self, now_ns: i64) -> Next {
+    fn next(&self, now_ns: i64) -> ScrubStep {
         let mut state = self.state();
-        if state.checkpoint.paused || self.disk.failure().is_some() {
-            return Next::Rest(REST_MAX);
+        if state.checkpoint.paused || self.volume.offline_reason().is_some() {
+            return ScrubStep::Sleep(SLEEP_MAX);
         }
         if let Some(pass) = state.checkpoint.pass {
-            return Next::Read(pass.cursor);
+            return ScrubStep::Read(pass.cursor);
         }
         let Some(interval) = self.settings.interval else {
-            return Next::Rest(REST_MAX);
+            return ScrubStep::Sleep(SLEEP_MAX);
         };
-        // The interval may have been shortened. The clock may have been wrong when the time was set, even by years.
+        // The interval may have been shortened, or the clock may have been wrong when the pass was
+        // scheduled.
         let next_ns = state
             .checkpoint
             .next_ns
@@ -243,104 +244,104 @@ impl Scrub {
         state.checkpoint.next_ns = next_ns;
         let wait = next_ns.saturating_sub(now_ns);
         if wait > 0 {
-            return Next::Rest(Duration::from_nanos(wait.unsigned_abs()).min(REST_MAX));
+            return ScrubStep::Sleep(Duration::from_nanos(wait.unsigned_abs()).min(SLEEP_MAX));
         }
         state.begin(now_ns);
-        Next::Read(None)
+        ScrubStep::Read(None)
     }
 
-    /// When the pass should be done; `None` if there is no deadline.
-    fn deadline_ns(&self, pass: Pass) -> Option<i64> {
+    /// Returns the deadline of the pass, if there is one.
+    fn deadline_ns(&self, pass: PassProgress) -> Option<i64> {
         self.settings
             .interval
             .map(|interval| pass.started_ns.saturating_add(nanos(interval)))
     }
 
-    /// Starts the scrub as a task of the node.
-    pub fn start(self: &Arc<Self>, node: &Arc<Node>) {
-        let scrub = self.clone();
+    /// Spawns the scrub task.
+    pub fn start(self: &Arc<Self>, node: &Arc<StorageNode>) {
+        let scrubber = self.clone();
         let node = node.clone();
         node.tasks.clone().spawn(async move {
             node.stop
                 .clone()
-                .run_until_cancelled(run::run(&scrub, &node))
+                .run_until_cancelled(run::run(&scrubber, &node))
                 .await;
-            // Chunks verified since the last save need not be read again.
-            if let Err(error) = run::save(&scrub, &node).await {
-                run::warn_unsaved(&scrub, &error);
+            // Save the progress, so that a restart does not repeat it.
+            if let Err(error) = run::save(&scrubber, &node).await {
+                run::warn_unsaved(&scrubber, &error);
             }
         });
     }
 }
 
-/// Lets the disks of a node carry out the orders that they have missed, because they or the others were away.
-pub(crate) fn catch_up(scrubs: &[Arc<Scrub>]) {
-    let latest = scrubs
+/// Applies to each volume the commands that it missed while it was offline.
+pub(crate) fn catch_up(scrubbers: &[Arc<Scrubber>]) {
+    let latest = scrubbers
         .iter()
-        .map(|scrub| scrub.state().checkpoint)
-        .max_by_key(|known| known.ordered);
+        .map(|scrubber| scrubber.state().checkpoint)
+        .max_by_key(|known| known.last_command);
     let latest = latest.unwrap_or_default();
-    for scrub in scrubs {
-        scrub.state().catch_up(&latest);
-        scrub.wake.notify_one();
+    for scrubber in scrubbers {
+        scrubber.state().catch_up(&latest);
+        scrubber.wake.notify_one();
     }
 }
 
-/// Loads the saved state of a disk's scrub, or makes a new one and returns `true`.
-fn load(disk: &Disk, settings: Settings) -> (Checkpoint, bool) {
+/// Loads the checkpoint of a volume. If there is none, returns a new one and `true`.
+fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
     let now_ns = unix_now_ns();
-    // A disk that cannot be used may hang, so it is not read before it comes back.
-    let saved = if disk.failure().is_none() {
-        Checkpoint::load(disk.path())
+    // An offline volume may hang, so it is not read until it is back online.
+    let saved = if volume.offline_reason().is_none() {
+        ScrubCheckpoint::load(volume.path())
     } else {
         None
     };
     if let Some(saved) = saved {
         return (saved, false);
     }
-    // The copies on a new disk were verified when they were written. The time of the first pass depends on the disk id, so
-    // that nodes that were started together do not scrub at the same time.
+    // Replicas on a new volume were verified when they were written. The first pass is staggered by
+    // volume id, so that nodes started together do not scrub at the same time.
     let half = settings.interval.unwrap_or_default() / 2;
-    let spread = f64::from(disk.id().as_bytes()[0]) / 256.0;
+    let spread = f64::from(volume.id().as_bytes()[0]) / 256.0;
     let next_ns = now_ns.saturating_add(nanos(half + half.mul_f64(spread)));
     (
-        Checkpoint {
+        ScrubCheckpoint {
             next_ns,
-            ..Checkpoint::default()
+            ..ScrubCheckpoint::default()
         },
         true,
     )
 }
 
-impl State {
-    /// Carries out the orders that `latest` knows and this disk does not. A pass over a new disk would be useless.
-    fn catch_up(&mut self, latest: &Checkpoint) {
-        let known = self.checkpoint.ordered;
-        if latest.ordered <= known {
+impl ScrubberState {
+    /// Applies the commands in `latest` that this volume missed. A new volume needs no pass.
+    fn catch_up(&mut self, latest: &ScrubCheckpoint) {
+        let known = self.checkpoint.last_command;
+        if latest.last_command <= known {
             return;
         }
-        if latest.started > known && !self.is_new {
+        if latest.last_start_command > known && !self.is_new {
             self.begin(unix_now_ns());
         }
-        let Checkpoint {
+        let ScrubCheckpoint {
             paused,
-            ordered,
-            started,
+            last_command: ordered,
+            last_start_command: started,
             ..
         } = *latest;
         self.checkpoint.paused = paused;
-        self.checkpoint.ordered = ordered;
-        self.checkpoint.started = started;
+        self.checkpoint.last_command = ordered;
+        self.checkpoint.last_start_command = started;
         self.unsaved = true;
     }
 
     fn begin(&mut self, now_ns: i64) {
-        self.checkpoint.pass = Some(Pass {
+        self.checkpoint.pass = Some(PassProgress {
             started_ns: now_ns,
-            ..Pass::default()
+            ..PassProgress::default()
         });
         self.checkpoint.paused = false;
-        self.pace.forget_rate();
+        self.pace.reset_rate();
         self.unsaved = true;
     }
 }
@@ -352,39 +353,39 @@ fn nanos(span: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{data_dirs::DataDirs, disks::Limits};
+    use crate::{data_dirs::NodeDirs, disks::VolumeLimits};
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     #[test]
-    fn a_pass_that_was_planned_with_a_wrong_clock_begins_after_one_interval() {
+    fn pass_scheduled_with_wrong_clock_starts_after_one_interval() {
         let dir = tempfile::tempdir().expect("tmp");
-        let dirs = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+        let dirs = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
             .expect("opens")
             .dirs;
         let (path, dir) = dirs.into_iter().next().expect("one");
-        let disk = Arc::new(Disk::open(
+        let volume = Arc::new(Volume::open(
             path,
             dir,
-            Limits {
+            VolumeLimits {
                 share: 1,
-                ..Limits::default()
+                ..VolumeLimits::default()
             },
         ));
-        let scrub = Scrub::open(
-            disk,
-            Settings {
+        let scrubber = Scrubber::open(
+            volume,
+            ScrubSettings {
                 interval: Some(DAY),
                 tranquility: 1.0,
             },
         );
         let now_ns = unix_now_ns();
-        scrub.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
-        assert_eq!(scrub.next(now_ns), Next::Rest(REST_MAX));
+        scrubber.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
+        assert_eq!(scrubber.next(now_ns), ScrubStep::Sleep(SLEEP_MAX));
         assert_eq!(
-            scrub.next(now_ns + nanos(DAY) - 1),
-            Next::Rest(Duration::from_nanos(1))
+            scrubber.next(now_ns + nanos(DAY) - 1),
+            ScrubStep::Sleep(Duration::from_nanos(1))
         );
-        assert_eq!(scrub.next(now_ns + nanos(DAY)), Next::Read(None));
+        assert_eq!(scrubber.next(now_ns + nanos(DAY)), ScrubStep::Read(None));
     }
 }

@@ -1,4 +1,4 @@
-//! Assembles a storage node, runs it and stops it.
+//! Startup and shutdown of a storage node.
 
 use std::{
     io,
@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{backoff::Policy, durable};
+use dfs_common::{backoff::BackoffPolicy, atomic_file};
 use dfs_proto::{
-    metrics::{self, Calls},
+    metrics::{self, RpcMetricsLayer},
     status::RpcError,
     transport::{self, Listener},
     v1::DeregisterNodeRequest,
@@ -24,56 +24,58 @@ use tokio::{
 use crate::{
     beside,
     config::Config,
-    data_dir::DataDirError,
-    data_dirs::{DataDirs, hung},
-    disks::{Disk, Limits as DiskLimits},
+    data_dir::VolumeDirError,
+    data_dirs::{NodeDirs, hung_error},
+    disks::{Volume, VolumeLimits as DiskLimits},
     engine,
-    heartbeat::{Fatal, Heartbeat, Presentation},
+    heartbeat::{FatalError, HeartbeatTask, Registration},
     meta_client::MetaClient,
-    node::{Limits, Node},
+    node::{TransferLimits, StorageNode},
     outbox::Outbox,
-    pool::DiskPool,
+    pool::IoPool,
     remains, rpc,
-    scrub::{self, Scrub},
-    stamps::Stamps,
+    scrub::{self, Scrubber},
+    stamps::NodeIdentity,
     starting,
-    worker::{deletes::Deletes, disks, quarantine, repair::Repairs},
+    worker::{deletes::DeleteQueue, disks, quarantine, repair::RepairRunner},
 };
 
-/// Time for requests in progress when the process is asked to stop.
-const DRAIN: Duration = Duration::from_secs(3);
+/// Grace period for requests in progress at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// Time to tell metadata that this node stops. Metadata may be stopping too.
-const GOODBYE: Duration = Duration::from_millis(500);
+/// Deadline for deregistering. The metadata nodes may be shutting down too.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time to release the data directories. It takes none, except on a network file system that hangs.
-const RELEASE: Duration = Duration::from_millis(500);
+/// Deadline for unlocking the data directories, which blocks only on a hung network file system.
+const UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why a node cannot start or continue.
+/// An error that prevents a node from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// A data directory cannot be used.
     #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// No disk can be used.
+    DataDir(#[from] VolumeDirError),
+    /// All volumes are offline.
     #[error("no data directory can be used: {0}")]
     NoDisk(String),
     /// The listen address cannot be used.
     #[error(
-        "cannot listen on {address}: {source}; is another process using it? choose another with --listen"
+        "cannot listen on {address}: {source}; if another process is using it, choose another \
+         address with --listen"
     )]
     Listen {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Something is in use that a killed process may still have.
+    /// The address or a data directory is probably still held by a killed process.
     #[error(
-        "{what} is in use, probably by process {pid}: it was killed, but some of its threads wait for a disk that does not \
-         answer. Detach that disk or restart the machine, then start this node again"
+        "{what} is in use, probably by process {pid}: it was killed, but some of its threads \
+         are blocked on an unresponsive disk. Detach that disk or reboot the machine, then \
+         start this node again"
     )]
-    Remains {
+    HeldByZombie {
         /// The address or the directory.
         what: String,
         /// The killed process.
@@ -82,54 +84,55 @@ pub enum ServerError {
     /// A metadata address is malformed.
     #[error(transparent)]
     Meta(RpcError),
-    /// Metadata refuses the node, or contradicts its data directory.
+    /// The leader rejected the node, or its response conflicts with a data directory.
     #[error(transparent)]
-    Fatal(#[from] Fatal),
+    Fatal(#[from] FatalError),
     /// The listener failed.
     #[error("the listener failed: {0}")]
     Transport(#[from] tonic::transport::Error),
 }
 
 impl ServerError {
-    /// If what is in use may belong to a killed process, says so: the usual advice would be wrong. Blocks.
-    fn or_remains(self) -> Self {
+    /// Replaces an "in use" error if a zombie process is the likely cause, because the usual advice
+    /// would be wrong. Blocks.
+    fn blame_zombie(self) -> Self {
         let what = match &self {
             Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
                 address.to_string()
             }
-            Self::DataDir(DataDirError::Locked { path }) => {
+            Self::DataDir(VolumeDirError::Locked { path }) => {
                 format!("data directory {}", path.display())
             }
             _ => return self,
         };
-        remains::find().map_or(self, |pid| Self::Remains { what, pid })
+        remains::find().map_or(self, |pid| Self::HeldByZombie { what, pid })
     }
 }
 
-/// A running node.
+/// A running storage node.
 #[derive(Debug)]
-pub struct Server {
-    node: Arc<Node>,
+pub struct StorageServer {
+    node: Arc<StorageNode>,
     meta: Arc<MetaClient>,
     address: SocketAddr,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
-    heartbeat: JoinHandle<Option<Fatal>>,
+    heartbeat: JoinHandle<Option<FatalError>>,
 }
 
-impl Server {
-    /// Starts a node: reserves its address, opens its data directories, counts its chunks (which may take minutes),
-    /// listens, and begins to register with metadata.
+impl StorageServer {
+    /// Starts a node: binds its address, opens its volumes, counts its chunks (which may take
+    /// minutes), listens, and starts registering with the metadata leader.
     ///
     /// # Errors
-    /// What keeps it from starting.
+    /// See [`ServerError`].
     pub async fn start(config: &Config) -> Result<Self, ServerError> {
         Self::start_with(config)
             .await
-            .map_err(ServerError::or_remains)
+            .map_err(ServerError::blame_zombie)
     }
 
     async fn start_with(config: &Config) -> Result<Self, ServerError> {
-        let backoff = Policy {
+        let backoff = BackoffPolicy {
             initial: config.backoff_initial.0,
             max: config.backoff_max.0,
         };
@@ -139,56 +142,56 @@ impl Server {
             address: config.listen,
             source,
         };
-        // The port is reserved first, because a second process with the same settings must not touch anything. The node
-        // listens only when it can serve, so that nobody waits for it while it counts chunks.
-        let reserved = transport::reserve(config.listen).map_err(failed)?;
-        let (remembered, dirs) = {
+        // Bind first, so that a second process with the same configuration fails before it touches
+        // anything. Listen only after the chunk scan, so that clients do not wait for it.
+        let reserved = transport::bind(config.listen).map_err(failed)?;
+        let (saved_addresses, dirs) = {
             let config = config.clone();
             let open = move || {
-                DataDirs::open(&config.data_dir, &config.name).map(|dirs| (dirs.metadata(), dirs))
+                NodeDirs::open(&config.data_dir, &config.name).map(|dirs| (dirs.meta_addresses(), dirs))
             };
-            dfs_proto::machine::spawn_blocking(open)
+            dfs_proto::sim_hooks::spawn_blocking(open)
                 .await
                 .expect("opening does not panic")?
         };
         let uuid = dirs.uuid;
         let membership = dirs.membership;
-        meta.learn(&remembered);
+        meta.learn(&saved_addresses);
         let count = {
             let config = config.clone();
-            dfs_proto::machine::spawn_blocking(move || open(&config, dirs))
+            dfs_proto::sim_hooks::spawn_blocking(move || open(&config, dirs))
         };
         let known = membership.map(|_| uuid);
-        let scrubs = starting::told(&meta, known, engine::counted, count)
+        let scrubbers = starting::ping_during(&meta, known, engine::scan_progress, count)
             .await
             .expect("opening does not panic")?;
         let listener = reserved.listen().await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let (outbox, queues) = Outbox::new();
-        let limits = Limits {
+        let limits = TransferLimits {
             stall: config.stall_timeout.0,
             stall_contended: (config.stall_timeout.0 / 5).max(Duration::from_millis(1)),
             verify_reads: config.verify_reads,
-            ..Limits::default()
+            ..TransferLimits::default()
         };
-        let pool = DiskPool::new(config.blocking_threads.into());
+        let pool = IoPool::new(config.blocking_threads.into());
         let memory = usize::try_from(config.memory.0).expect("64-bit machines only");
-        let node = Arc::new(Node::new(
+        let node = Arc::new(StorageNode::new(
             config.name.clone(),
-            scrubs,
+            scrubbers,
             pool,
             memory,
             limits,
             outbox,
         ));
-        let stamps = Stamps::new(uuid, membership, node.disks.clone());
+        let identity = NodeIdentity::new(uuid, membership, node.volumes.clone());
         if let Some(membership) = membership {
             let _ = node.membership.set(membership);
         }
         let mut registry = metrics::registry();
-        let calls = Calls::new(&mut registry);
+        let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, &node);
-        if let Some(address) = config.metrics {
+        if let Some(address) = config.metrics_listen {
             tokio::spawn(metrics::serve(
                 address,
                 registry,
@@ -197,56 +200,53 @@ impl Server {
         }
         let meta = Arc::new(meta);
         queues.run(&node, &meta);
-        let presentation = Presentation {
+        let registration = Registration {
             address: advertised(config, address),
             rack: config.rack.clone(),
         };
-        let deletes = Deletes::start(&node);
-        let repairs = Repairs::new(node.clone(), config.repair_streams.into());
-        node.checks.start(&node);
-        for scrub in &node.scrubs {
-            scrub.start(&node);
+        let deletes = DeleteQueue::start(&node);
+        let repairs = RepairRunner::new(node.clone(), config.repair_streams.into());
+        node.verify_queue.start(&node);
+        for scrubber in &node.scrubbers {
+            scrubber.start(&node);
         }
         disks::start(&node, uuid);
-        let limits = quarantine::Limits {
-            keep: config.quarantine_keep.0,
+        let limits = quarantine::QuarantineLimits {
+            retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
         };
         quarantine::start(&node, &meta, limits);
-        let heartbeat = Heartbeat::new(
+        let heartbeat = HeartbeatTask::new(
             node.clone(),
             meta.clone(),
-            stamps,
-            presentation,
+            identity,
+            registration,
             deletes,
             repairs,
         );
-        tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node serves");
+        tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
             serving: serve(&node, listener, calls),
-            heartbeat: beat(&node, heartbeat),
+            heartbeat: spawn_heartbeat(&node, heartbeat),
             node,
             meta,
             address,
         })
     }
 
-    /// The address on which it listens.
+    /// Returns the listen address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The state that its parts share.
+    /// Returns the shared node state.
     #[must_use]
-    pub fn node(&self) -> &Arc<Node> {
+    pub fn node(&self) -> &Arc<StorageNode> {
         &self.node
     }
 
-    /// Waits until the node cannot continue.
-    ///
-    /// # Errors
-    /// Always the reason, because the node does not stop by itself.
+    /// Waits for a fatal error and returns it.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -263,55 +263,57 @@ impl Server {
         }
     }
 
-    /// Stops the node. New requests are refused, and those in progress get a few seconds.
+    /// Shuts down gracefully: rejects new requests and gives those in progress a few seconds.
     pub async fn stop(self) {
-        let deadline = Instant::now() + DRAIN;
+        let deadline = Instant::now() + SHUTDOWN_GRACE;
         self.node.stop.cancel();
         self.node.tasks.close();
-        self.say_goodbye().await;
+        self.deregister().await;
         let mut serving = self.serving;
-        // `failed` may have polled the handle to its end, and then it must not be polled again.
+        // `failed` may have polled the handle to completion, after which it must not be polled
+        // again.
         if !serving.is_finished() && timeout_at(deadline, &mut serving).await.is_err() {
-            tracing::info!("some requests did not end in time and are cut off");
+            tracing::info!("aborting requests that did not finish within the grace period");
             serving.abort();
         }
         let _ = timeout_at(deadline, self.node.tasks.wait()).await;
-        // The heartbeat is cancelled and waits for nothing, so it gets only a moment.
+        // The heartbeat task is cancelled and does not block, so a short wait is enough.
         if !self.heartbeat.is_finished() {
             let _ = timeout(Duration::from_millis(200), self.heartbeat).await;
         }
-        // The next process may use the directories from now on.
+        // Stop all I/O before the next process can lock the directories.
         self.node
-            .disks
+            .volumes
             .iter()
-            .for_each(|disk| disk.take_out("the node has stopped"));
-        release(self.node.disks.iter().map(|disk| disk.path().to_owned())).await;
+            .for_each(|disk| disk.take_offline("the node has stopped"));
+        release(self.node.volumes.iter().map(|disk| disk.path().to_owned())).await;
     }
 }
 
-/// Releases data directories for the next process, because this one is about to end. A thread that hangs on one disk
-/// would otherwise keep the locks on all of them after the end of the process.
+/// Unlocks data directories at shutdown. Otherwise a thread blocked on one hung disk would keep all
+/// of them locked after the process has exited.
 pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
     let unlock = |dir: PathBuf| {
-        dfs_proto::machine::spawn_blocking(move || {
-            if let Err(error) = durable::unlock_dir(&dir) {
-                tracing::warn!(disk = %dir.display(), %error, "a data directory stays locked until all threads have ended");
+        dfs_proto::sim_hooks::spawn_blocking(move || {
+            if let Err(error) = atomic_file::unlock_dir(&dir) {
+                tracing::warn!(disk = %dir.display(), %error, "cannot unlock a data directory; it stays locked until all threads have \
+                 exited");
             }
         })
     };
     let unlocking = dirs.into_iter().map(unlock).collect::<Vec<_>>();
-    let end = Instant::now() + RELEASE;
+    let end = Instant::now() + UNLOCK_TIMEOUT;
     for task in unlocking {
         if timeout_at(end, task).await.is_err() {
-            tracing::warn!("a data directory stays locked, because its file system hangs");
+            tracing::warn!("cannot unlock a data directory: its file system is not responding");
         }
     }
 }
 
-impl Server {
-    /// Tells metadata that the node stops, so that readers and writers use other nodes at once. Best effort: otherwise
-    /// metadata notices the silence later.
-    async fn say_goodbye(&self) {
+impl StorageServer {
+    /// Deregisters the node, so that clients switch to other nodes immediately. Best effort:
+    /// otherwise the leader detects the missing heartbeats.
+    async fn deregister(&self) {
         let incarnation = self.node.incarnation.load(Ordering::Relaxed);
         let Some(member) = self.node.membership.get().filter(|_| incarnation != 0) else {
             return;
@@ -320,22 +322,22 @@ impl Server {
             node_id: member.node.0,
             incarnation,
         };
-        let told = self
+        let result = self
             .meta
-            .call(GOODBYE, |mut client| async move {
+            .call(DEREGISTER_TIMEOUT, |mut client| async move {
                 client.deregister_node(request).await
             })
             .await;
-        if let Err(error) = told {
-            tracing::debug!(%error, "metadata was not told that this node stops");
+        if let Err(error) = result {
+            tracing::debug!(%error, "cannot deregister from the metadata leader");
         }
     }
 }
 
-/// Opens the disks in the data directories, which counts their chunks.
-fn open(config: &Config, dirs: DataDirs) -> Result<Vec<Arc<Scrub>>, ServerError> {
+/// Opens the volumes, which counts their chunks, and creates their scrubbers.
+fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerError> {
     let interval = config.scrub_interval.0;
-    let settings = scrub::Settings {
+    let settings = scrub::ScrubSettings {
         interval: (!interval.is_zero()).then_some(interval),
         tranquility: f64::from(config.scrub_tranquility),
     };
@@ -343,37 +345,37 @@ fn open(config: &Config, dirs: DataDirs) -> Result<Vec<Arc<Scrub>>, ServerError>
     let (paths, dirs): (Vec<_>, Vec<_>) = dirs.dirs.into_iter().unzip();
     let places: Vec<(PathBuf, DiskLimits)> = paths.into_iter().zip(limits).collect();
     let open = move |(path, limits), dir| {
-        Arc::new(Scrub::open(
-            Arc::new(Disk::open(path, dir, limits)),
+        Arc::new(Scrubber::open(
+            Arc::new(Volume::open(path, dir, limits)),
             settings,
         ))
     };
-    let works = |scrub: &Arc<Scrub>| scrub.disk().failure().is_none();
-    // In parallel, because counting the chunks of a full disk takes minutes, those of an empty one no time.
+    let is_online = |scrubber: &Arc<Scrubber>| scrubber.volume().offline_reason().is_none();
+    // Scan in parallel, because a full disk takes minutes.
     let disks = places.iter().cloned().zip(dirs).collect();
-    let opened = beside::each(
+    let opened = beside::map_with_timeout(
         disks,
         move |(place, dir)| open(place, dir),
-        works,
-        engine::counted,
+        is_online,
+        engine::scan_progress,
     );
-    let or_hung = |(scrub, place): (Option<_>, (PathBuf, _))| {
-        let error = hung(&place.0);
-        scrub.unwrap_or_else(|| open(place, Err(error)))
+    let or_hung = |(scrubber, place): (Option<_>, (PathBuf, _))| {
+        let error = hung_error(&place.0);
+        scrubber.unwrap_or_else(|| open(place, Err(error)))
     };
-    let scrubs: Vec<_> = opened.into_iter().zip(places).map(or_hung).collect();
-    match scrubs.iter().find_map(|scrub| scrub.disk().failure()) {
-        Some(reason) if !scrubs.iter().any(works) => Err(ServerError::NoDisk(reason)),
+    let scrubbers: Vec<_> = opened.into_iter().zip(places).map(or_hung).collect();
+    match scrubbers.iter().find_map(|scrubber| scrubber.volume().offline_reason()) {
+        Some(reason) if !scrubbers.iter().any(is_online) => Err(ServerError::NoDisk(reason)),
         _ => {
-            scrub::catch_up(&scrubs);
-            Ok(scrubs)
+            scrub::catch_up(&scrubbers);
+            Ok(scrubbers)
         }
     }
 }
 
-/// The space that each disk may use. Data directories on the same file system share what is free.
-fn limits(config: &Config, dirs: &DataDirs) -> Vec<DiskLimits> {
-    // A directory that cannot be used is not queried, because its disk may hang.
+/// Returns the space limits of each volume. Volumes on the same file system share its free space.
+fn limits(config: &Config, dirs: &NodeDirs) -> Vec<DiskLimits> {
+    // Skip unusable directories, because their disks may hang.
     let usable = dirs
         .dirs
         .iter()
@@ -392,7 +394,7 @@ fn limits(config: &Config, dirs: &DataDirs) -> Vec<DiskLimits> {
     devices.iter().map(limits).collect()
 }
 
-/// The address that others use. With `--listen ...:0` the system has chosen the port.
+/// Returns the advertised address. With `--listen ...:0` the kernel has chosen the port.
 fn advertised(config: &Config, address: SocketAddr) -> String {
     match (&config.advertise, config.listen.port()) {
         (None, 0) => address.to_string(),
@@ -401,21 +403,21 @@ fn advertised(config: &Config, address: SocketAddr) -> String {
 }
 
 fn serve(
-    node: &Arc<Node>,
+    node: &Arc<StorageNode>,
     listener: Listener,
-    calls: Calls,
+    calls: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let stop = node.stop.clone();
     let server = transport::server()
         .layer(calls)
-        .add_service(rpc::Storage::new(node.clone()))
-        .add_service(rpc::Replication::new(node.clone()));
+        .add_service(rpc::StorageRouter::new(node.clone()))
+        .add_service(rpc::ReplicationRouter::new(node.clone()));
     tokio::spawn(
         server.serve_with_incoming_shutdown(transport::incoming(listener), stop.cancelled_owned()),
     )
 }
 
-fn beat(node: &Arc<Node>, heartbeat: Heartbeat) -> JoinHandle<Option<Fatal>> {
+fn spawn_heartbeat(node: &Arc<StorageNode>, heartbeat: HeartbeatTask) -> JoinHandle<Option<FatalError>> {
     let stop = node.stop.clone();
     tokio::spawn(async move {
         match stop.run_until_cancelled(heartbeat.run()).await {

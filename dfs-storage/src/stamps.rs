@@ -1,85 +1,86 @@
-//! The identity of this node, as stamped on its data directories.
+//! The identity of this node, as stored in the identity files of its volumes.
 
 use std::{io, sync::Arc};
 
 use dfs_common::{
     Uuid,
-    crash::{self, Point},
-    durable,
+    failpoint::{self, Failpoint},
+    atomic_file,
 };
 
 use crate::{
-    data_dir::{DataDirError, Membership},
-    disks::Disks,
-    pool::DiskPool,
+    data_dir::{VolumeDirError, NodeMembership},
+    disks::VolumeSet,
+    pool::IoPool,
 };
 
-/// The identity of a node, and the disks on which it is stamped.
+/// The identity of a node and the volumes that store it.
 #[derive(Debug)]
-pub struct Stamps {
+pub struct NodeIdentity {
     uuid: Uuid,
-    membership: Option<Membership>,
-    disks: Arc<Disks>,
+    membership: Option<NodeMembership>,
+    volumes: Arc<VolumeSet>,
 }
 
-impl Stamps {
-    /// The identity that was found in the directories of `disks`.
+impl NodeIdentity {
+    /// Wraps the identity that was read from `volumes`.
     #[must_use]
-    pub fn new(uuid: Uuid, membership: Option<Membership>, disks: Arc<Disks>) -> Self {
+    pub fn new(uuid: Uuid, membership: Option<NodeMembership>, volumes: Arc<VolumeSet>) -> Self {
         Self {
             uuid,
             membership,
-            disks,
+            volumes,
         }
     }
 
-    /// The permanent identity of the node.
+    /// Returns the uuid of the node.
     #[must_use]
     pub fn uuid(&self) -> Uuid {
         self.uuid
     }
 
-    /// Cluster and number, if the node was registered before.
+    /// Returns the membership, if the node has registered before.
     #[must_use]
-    pub fn membership(&self) -> Option<Membership> {
+    pub fn membership(&self) -> Option<NodeMembership> {
         self.membership
     }
 
-    /// Adopts the membership that a registration returned, and stamps every disk that works. A disk that cannot be
-    /// stamped now is stamped when it comes back, but at least one must succeed.
+    /// Saves the membership that a registration returned on every online volume. At least one must
+    /// succeed; the others are updated when they come back online.
     ///
     /// # Errors
-    /// It contradicts a stamp, or no stamp can be written.
-    pub async fn join(
+    /// The membership conflicts with an identity file, or no identity file can be written.
+    pub async fn save_membership(
         &mut self,
-        membership: Membership,
-        pool: &DiskPool,
-    ) -> Result<(), DataDirError> {
+        membership: NodeMembership,
+        pool: &IoPool,
+    ) -> Result<(), VolumeDirError> {
         let mut failure = None;
-        let mut stamped = false;
-        for disk in self.disks.iter() {
-            let joining = disk.clone();
+        let mut any_saved = false;
+        for volume in self.volumes.iter() {
+            let joining = volume.clone();
             let joined = pool
-                .run(move || joining.join(membership))
+                .run(move || joining.save_membership(membership))
                 .await
                 .unwrap_or_else(|error| {
-                    // The disk hangs, and was taken out meanwhile.
+                    // The disk hung and the volume was taken offline.
                     let source = io::Error::other(error);
-                    Err(DataDirError::Io {
+                    Err(VolumeDirError::Io {
                         action: "stamp",
-                        path: disk.path().into(),
+                        path: volume.path().into(),
                         source,
                     })
                 });
             match joined {
                 Ok(()) => {
-                    stamped |= disk.failure().is_none();
-                    crash::point(Point::DirectoryStamped);
+                    any_saved |= volume.offline_reason().is_none();
+                    failpoint::hit(Failpoint::VolumeIdentityWritten);
                 }
-                Err(error @ DataDirError::Io { .. }) => {
-                    tracing::warn!(%error, "a data directory could not be stamped");
-                    // One that is full may have space later, so the node must not give up.
-                    let is_full = matches!(&error, DataDirError::Io { source, .. } if durable::is_full(source));
+                Err(error @ VolumeDirError::Io { .. }) => {
+                    tracing::warn!(%error, "cannot write an identity file");
+                    // Prefer a disk-full error: the caller retries it, because space may become
+                    // available.
+                    let is_full = matches!(&error, VolumeDirError::Io { source, .. } if atomic_file::is_full(source));
                     if failure.is_none() || is_full {
                         failure = Some(error);
                     }
@@ -88,7 +89,7 @@ impl Stamps {
             }
         }
         match failure {
-            Some(error) if !stamped => Err(error),
+            Some(error) if !any_saved => Err(error),
             _ => {
                 self.membership = Some(membership);
                 Ok(())

@@ -1,5 +1,7 @@
-//! Tells metadata that a node is starting. Before it registers, the node counts its chunks. This takes minutes on a
-//! full disk, and the node must not be taken for dead meanwhile.
+//! Liveness pings during startup.
+//!
+//! A node counts its chunks before it registers. That takes minutes on a full disk, and the leader
+//! must not declare the node dead meanwhile.
 
 use std::time::Duration;
 
@@ -10,25 +12,26 @@ use tokio::time::sleep;
 
 use crate::meta_client::MetaClient;
 
-/// Time between two messages: several of them fit into the silence after which a node counts as dead.
-const EVERY: Duration = Duration::from_secs(3);
+/// Ping interval; a fraction of the leader's dead-node timeout.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Waits for `counting`, and tells metadata meanwhile that the node `known` is starting. Pauses while `progress` does
-/// not change: a node that waits for a disk that hangs may well count as dead. A node that was never registered has
-/// nothing to report.
+/// Awaits `scan` while pinging the leader on behalf of the node with uuid `known`.
+///
+/// Pings are suspended while `progress` does not change, so a node that is blocked on a hung disk
+/// is declared dead. A node that has never registered (`known` is `None`) sends none.
 ///
 /// # Cancel safety
-/// The same as that of `counting`.
-pub async fn told<T>(
+/// Cancel safe if `scan` is.
+pub async fn ping_during<T>(
     meta: &MetaClient,
     known: Option<Uuid>,
     progress: impl Fn() -> u64,
-    counting: impl Future<Output = T>,
+    scan: impl Future<Output = T>,
 ) -> T {
     let Some(uuid) = known else {
-        return counting.await;
+        return scan.await;
     };
-    let telling = async {
+    let pinging = async {
         let mut before = None;
         loop {
             let now = Some(progress());
@@ -37,20 +40,20 @@ pub async fn told<T>(
                 let request = NodeStartingRequest {
                     uuid: Bytes::copy_from_slice(uuid.as_bytes()),
                 };
-                let tell = |mut client: crate::meta_client::Client| {
+                let ping = |mut client: crate::meta_client::Client| {
                     let request = request.clone();
                     async move { client.node_starting(request).await }
                 };
-                // Metadata may be away, or too old to know this call.
-                if let Err(error) = meta.call(EVERY, tell).await {
-                    tracing::debug!(%error, "metadata was not told that this node is starting");
+                // Best effort: there may be no leader.
+                if let Err(error) = meta.call(PING_INTERVAL, ping).await {
+                    tracing::debug!(%error, "cannot send the startup ping");
                 }
             }
-            sleep(EVERY).await;
+            sleep(PING_INTERVAL).await;
         }
     };
     tokio::select! {
-        counted = counting => counted,
-        never = telling => never,
+        result = scan => result,
+        never = pinging => never,
     }
 }

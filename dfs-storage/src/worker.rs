@@ -1,5 +1,6 @@
-//! Work that metadata asks for in its heartbeat answers, or that the node finds itself. Queues are bounded; metadata
-//! asks again for work that did not fit.
+//! Background tasks: commands from heartbeat responses, and local maintenance.
+//!
+//! All queues are bounded. The leader repeats commands that were dropped.
 
 pub mod checks;
 pub mod deletes;

@@ -1,10 +1,12 @@
-//! Writes in progress, by chunk. They determine whether a new copy may stay.
+//! Tracks in-flight writes by chunk, to decide whether a new replica is kept.
 //!
-//! The copy of a failed upload is removed again, but never one that was acknowledged to someone. The same chunk may
-//! arrive twice at once, as an upload and as a copy from another node, or it may have been here before. So the last
-//! write of a chunk decides when it ends: a copy that was created by these writes and acknowledged by none of them is
-//! removed. Writers never wait for each other, because two nodes that forward the same chunk to each other would wait
-//! forever. But they use the same disk, so that only one copy stays.
+//! The replica of a failed upload is deleted, but an acknowledged replica never is. The same chunk
+//! can arrive concurrently as an upload and as a replica, or may already exist. The last write of a
+//! chunk to finish therefore decides: the replica is deleted if these writes created it and none of
+//! them was acknowledged.
+//!
+//! Writers never wait for each other, because two nodes that forward the same chunk to each other
+//! would deadlock. They share one volume, so that only one replica results.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -13,102 +15,104 @@ use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
-use crate::{disks::Chosen, node::Node};
+use crate::{disks::SharedPlacement, node::StorageNode};
 
 #[derive(Debug, Default)]
-struct Entry {
-    marks: usize,
-    made: bool,
+struct InflightChunk {
+    guards: usize,
+    created: bool,
     acknowledged: bool,
     removing: bool,
-    disk: Chosen,
+    placement: SharedPlacement,
 }
 
-/// The writes in progress.
+/// The in-flight writes of a node.
 #[derive(Debug, Default)]
-pub struct Writes {
-    entries: Mutex<HashMap<ChunkId, Entry>>,
+pub struct InflightWrites {
+    entries: Mutex<HashMap<ChunkId, InflightChunk>>,
 }
 
-/// A write in progress.
+/// Registers an in-flight write until dropped.
 #[derive(Debug)]
-pub struct WriteMark {
-    node: Arc<Node>,
+pub struct WriteGuard {
+    node: Arc<StorageNode>,
     id: ChunkId,
-    disk: Chosen,
+    placement: SharedPlacement,
 }
 
-impl Writes {
-    fn entries(&self) -> MutexGuard<'_, HashMap<ChunkId, Entry>> {
+impl InflightWrites {
+    fn entries(&self) -> MutexGuard<'_, HashMap<ChunkId, InflightChunk>> {
         self.entries.lock()
     }
 }
 
-impl WriteMark {
-    /// Begins a write of `id` on `node`.
+impl WriteGuard {
+    /// Registers a write of `id` on `node`.
     ///
     /// # Errors
-    /// [`ErrorCode::Unavailable`] while the copy of a failed write is being removed.
-    pub fn begin(node: &Arc<Node>, id: ChunkId) -> Result<Self, RpcError> {
+    /// [`ErrorCode::Unavailable`] while the replica of a failed write is being deleted.
+    pub fn begin(node: &Arc<StorageNode>, id: ChunkId) -> Result<Self, RpcError> {
         let mut entries = node.writes.entries();
         let entry = entries.entry(id).or_default();
         if entry.removing {
-            let message = format!("a failed copy of chunk {id} is being removed");
+            let message = format!("a failed write of chunk {id} is being cleaned up");
             return Err(RpcError::new(ErrorCode::Unavailable, message));
         }
-        entry.marks += 1;
+        entry.guards += 1;
         Ok(Self {
             node: node.clone(),
             id,
-            disk: entry.disk.clone(),
+            placement: entry.placement.clone(),
         })
     }
 
-    /// The disk for the chunk.
-    pub(crate) fn disk(&self) -> &Chosen {
-        &self.disk
+    /// Returns the volume shared by all writes of this chunk.
+    pub(crate) fn placement(&self) -> &SharedPlacement {
+        &self.placement
     }
 
-    fn set(&self, change: impl FnOnce(&mut Entry)) {
+    fn set(&self, change: impl FnOnce(&mut InflightChunk)) {
         change(
             self.node
                 .writes
                 .entries()
                 .get_mut(&self.id)
-                .expect("an entry lives as long as its marks"),
+                .expect("an entry outlives its guards"),
         );
     }
 
-    /// Notes that this write has created the copy: the chunk was not here before.
-    pub fn made(&self) {
-        self.set(|entry| entry.made = true);
+    /// Records that this write created the replica.
+    pub fn mark_created(&self) {
+        self.set(|entry| entry.created = true);
     }
 
-    /// Notes that someone is told that the chunk is stored.
-    pub fn acknowledged(&self) {
+    /// Records that the replica is being acknowledged, so it must be kept.
+    pub fn mark_acknowledged(&self) {
         self.set(|entry| entry.acknowledged = true);
     }
 }
 
-impl Drop for WriteMark {
+impl Drop for WriteGuard {
     fn drop(&mut self) {
         let mut entries = self.node.writes.entries();
         let entry = entries
             .get_mut(&self.id)
-            .expect("an entry lives as long as its marks");
-        entry.marks -= 1;
-        if entry.marks > 0 {
+            .expect("an entry outlives its guards");
+        entry.guards -= 1;
+        if entry.guards > 0 {
             return;
         }
-        // Without a runtime, the process is ending. The copy then stays as garbage, which the next inventory reveals.
-        if entry.made && !entry.acknowledged && Handle::try_current().is_ok() {
+        // Without a runtime the process is exiting. The replica remains as an orphan chunk, which
+        // the next full chunk report reveals.
+        if entry.created && !entry.acknowledged && Handle::try_current().is_ok() {
             entry.removing = true;
             let node = self.node.clone();
             let id = self.id;
             self.node.tasks.spawn(async move {
-                match node.on_disk(move |engine| engine.delete(id)).await {
-                    Ok(_) => node.changes.removed(id),
-                    Err(error) => tracing::info!(chunk = %id, %error, "a failed upload's copy stays as garbage"),
+                match node.with_engine(move |engine| engine.delete(id)).await {
+                    Ok(_) => node.changes.record_removed(id),
+                    Err(error) => tracing::info!(chunk = %id, %error, "cannot delete the replica of a failed upload; it remains as an orphan \
+                     chunk"),
                 }
                 node.writes.entries().remove(&id);
             });

@@ -8,7 +8,7 @@ use dfs_common::config::LogFormat;
 
 use crate::{
     cmd::{
-        change, clone, cluster, dev, events, explain, fsck, meta, mount, namespace, node,
+        fs, clone, cluster, dev, events, explain, fsck, meta, mount, namespace, node,
         rebalance, repair, replication, scrub, transfer, trash, wait,
     },
     exit,
@@ -20,16 +20,16 @@ use crate::{
 pub struct Cli {
     /// Options of every verb.
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     /// What to do.
     #[command(subcommand)]
-    pub verb: Verb,
+    pub verb: Command,
 }
 
 /// Options of every verb.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Every verb")]
-pub struct Global {
+pub struct GlobalArgs {
     /// TOML file with values for the options common to all verbs
     #[arg(long, env = "DFS_CONFIG", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
@@ -76,31 +76,31 @@ pub struct Global {
 
 /// What to do.
 #[derive(Subcommand, Debug)]
-pub enum Verb {
+pub enum Command {
     /// Copy a local file into the cluster
-    Upload(transfer::Upload),
+    Upload(transfer::UploadArgs),
     /// Copy a file out of the cluster
-    Download(transfer::Download),
+    Download(transfer::DownloadArgs),
     /// List files by prefix, with their ids
-    List(transfer::List),
+    List(transfer::ListArgs),
     /// Remove a file by name or id
-    Delete(transfer::Delete),
+    Delete(transfer::DeleteArgs),
     /// List a directory
-    Ls(namespace::Ls),
+    Ls(namespace::LsArgs),
     /// Show the attributes of a file or directory and where its bytes are
-    Stat(namespace::Stat),
+    Stat(namespace::StatArgs),
     /// Print a file
-    Cat(namespace::Cat),
+    Cat(namespace::CatArgs),
     /// Make directories
-    Mkdir(change::Mkdir),
+    Mkdir(fs::MkdirArgs),
     /// Remove files and directories
-    Rm(change::Rm),
+    Rm(fs::RmArgs),
     /// Rename
-    Mv(change::Mv),
+    Mv(fs::MvArgs),
     /// Restore removed or replaced content
-    Trash(trash::Trash),
+    Trash(trash::TrashArgs),
     /// Copy files and trees inside the cluster without moving data
-    Clone(clone::Clone),
+    Clone(clone::CloneArgs),
     /// Show whether the cluster is healthy and what is at risk
     Status(cluster::StatusArgs),
     /// List the storage nodes
@@ -108,27 +108,27 @@ pub enum Verb {
     /// Show used and available space
     Df(cluster::DfArgs),
     /// Check that the storage nodes hold every chunk of every file
-    Fsck(fsck::Fsck),
+    Fsck(fsck::FsckArgs),
     /// Explain why a file is slow or unavailable, and what to do
-    Explain(explain::Explain),
+    Explain(explain::ExplainArgs),
     /// Show what happened to nodes, copies, repairs and settings
-    Events(events::Events),
+    Events(events::EventsArgs),
     /// Wait until the cluster reaches a given state
-    Wait(wait::Wait),
+    Wait(wait::WaitArgs),
     /// Inspect, change and back up the metadata nodes
-    Meta(meta::Meta),
+    Meta(meta::MetaArgs),
     /// Inspect, abort and upgrade the mounts of this machine
-    Mount(mount::Mount),
+    Mount(mount::MountArgs),
     /// Watch and control the repair of lost copies
-    Repair(repair::Repair),
+    Repair(repair::RepairArgs),
     /// Watch and control the scrub, which verifies stored data
-    Scrub(scrub::Scrub),
+    Scrub(scrub::ScrubArgs),
     /// Drain a storage node, put it in maintenance, or remove it
-    Node(node::Node),
+    Node(node::NodeArgs),
     /// Move chunks from full storage nodes to empty ones
-    Rebalance(rebalance::Rebalance),
+    Rebalance(rebalance::RebalanceArgs),
     /// Show or change how many copies the cluster keeps
-    Replication(replication::Replication),
+    Replication(replication::ReplicationArgs),
     /// Run a whole cluster on this machine
-    Dev(dev::Dev),
+    Dev(dev::DevArgs),
 }

@@ -1,6 +1,6 @@
-//! The verbs, one file for each group.
+//! The commands, one module for each group.
 
-pub mod change;
+pub mod fs;
 pub mod clone;
 pub mod cluster;
 pub mod dev;
@@ -20,45 +20,45 @@ pub mod trash;
 pub mod wait;
 
 use crate::{
-    cli::{Cli, Verb},
+    cli::{Cli, Command},
     context::{self, Context},
-    failure::Failure,
+    error::CliError,
 };
 
-/// Runs a verb.
+/// Runs a command.
 ///
 /// # Errors
 /// An error for the user, with the exit code of the process.
-pub fn run(cli: Cli) -> Result<(), Failure> {
-    context::start_log(&cli.global)?;
+pub fn run(cli: Cli) -> Result<(), CliError> {
+    context::init_logging(&cli.global)?;
     let context = Context::new(cli.global)?;
     match cli.verb {
-        Verb::Upload(args) => transfer::upload(&context, &args),
-        Verb::Download(args) => transfer::download(&context, &args),
-        Verb::List(args) => transfer::list(&context, &args),
-        Verb::Delete(args) => transfer::delete(&context, &args),
-        Verb::Ls(args) => namespace::ls(&context, &args),
-        Verb::Stat(args) => namespace::stat(&context, &args),
-        Verb::Cat(args) => namespace::cat(&context, &args),
-        Verb::Mkdir(args) => change::mkdir(&context, &args),
-        Verb::Rm(args) => change::rm(&context, &args),
-        Verb::Mv(args) => change::mv(&context, &args),
-        Verb::Trash(args) => trash::run(&context, &args),
-        Verb::Clone(args) => clone::clone(&context, &args),
-        Verb::Status(_) => cluster::status(&context),
-        Verb::Nodes(_) => cluster::nodes(&context),
-        Verb::Df(_) => cluster::df(&context),
-        Verb::Fsck(args) => fsck::run(&context, &args),
-        Verb::Explain(args) => explain::run(&context, &args),
-        Verb::Events(args) => events::run(&context, &args),
-        Verb::Wait(args) => wait::wait(&context, &args),
-        Verb::Meta(args) => meta::run(&context, &args),
-        Verb::Mount(args) => mount::run(&context, &args),
-        Verb::Repair(args) => repair::run(&context, &args),
-        Verb::Scrub(args) => scrub::run(&context, &args),
-        Verb::Rebalance(args) => rebalance::run(&context, &args),
-        Verb::Replication(args) => replication::run(&context, &args),
-        Verb::Node(args) => node::run(&context, &args),
-        Verb::Dev(args) => dev::run(&context, args),
+        Command::Upload(args) => transfer::upload(&context, &args),
+        Command::Download(args) => transfer::download(&context, &args),
+        Command::List(args) => transfer::list(&context, &args),
+        Command::Delete(args) => transfer::delete(&context, &args),
+        Command::Ls(args) => namespace::ls(&context, &args),
+        Command::Stat(args) => namespace::stat(&context, &args),
+        Command::Cat(args) => namespace::cat(&context, &args),
+        Command::Mkdir(args) => fs::mkdir(&context, &args),
+        Command::Rm(args) => fs::rm(&context, &args),
+        Command::Mv(args) => fs::mv(&context, &args),
+        Command::Trash(args) => trash::run(&context, &args),
+        Command::Clone(args) => clone::clone(&context, &args),
+        Command::Status(_) => cluster::status(&context),
+        Command::Nodes(_) => cluster::nodes(&context),
+        Command::Df(_) => cluster::df(&context),
+        Command::Fsck(args) => fsck::run(&context, &args),
+        Command::Explain(args) => explain::run(&context, &args),
+        Command::Events(args) => events::run(&context, &args),
+        Command::Wait(args) => wait::wait(&context, &args),
+        Command::Meta(args) => meta::run(&context, &args),
+        Command::Mount(args) => mount::run(&context, &args),
+        Command::Repair(args) => repair::run(&context, &args),
+        Command::Scrub(args) => scrub::run(&context, &args),
+        Command::Rebalance(args) => rebalance::run(&context, &args),
+        Command::Replication(args) => replication::run(&context, &args),
+        Command::Node(args) => node::run(&context, &args),
+        Command::Dev(args) => dev::run(&context, args),
     }
 }

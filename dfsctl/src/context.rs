@@ -1,4 +1,5 @@
-//! What every verb needs: options, a runtime, and a connection that is closed even if the user interrupts.
+//! What every command needs: options, a runtime, and a connection that is closed even if the user
+//! interrupts.
 
 use std::{
     ffi::{CStr, OsStr},
@@ -10,19 +11,19 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Dfs, mounts};
+use dfs_client::{Client, mount_control};
 use dfs_common::{ErrorCode, config::LogFormat};
 use tokio::runtime::Runtime;
 
-use crate::{cli::Global, failure::Failure, output::Output};
+use crate::{cli::GlobalArgs, error::CliError, output::Output};
 
-/// Longest time to wait while closing the session. A session that is not closed ends with its lease.
+/// Timeout for closing the session. A session that is not closed expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options and runtime of one command.
 pub(crate) struct Context {
-    /// Options of every verb.
-    pub(crate) global: Global,
+    /// Global options.
+    pub(crate) global: GlobalArgs,
     /// How to print.
     pub(crate) out: Output,
     /// `None` only while the context is dropped.
@@ -32,12 +33,12 @@ pub(crate) struct Context {
 impl Context {
     /// # Errors
     /// The threads of the runtime cannot be started.
-    pub(crate) fn new(global: Global) -> Result<Self, Failure> {
+    pub(crate) fn new(global: GlobalArgs) -> Result<Self, CliError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build();
-        let runtime = runtime.map_err(|error| Failure::io("cannot start the runtime", &error))?;
+        let runtime = runtime.map_err(|error| CliError::io("cannot start the runtime", &error))?;
         let out = Output {
             json: global.json,
             quiet: global.quiet,
@@ -52,7 +53,7 @@ impl Context {
     fn runtime(&self) -> &Runtime {
         self.runtime
             .as_ref()
-            .expect("it is taken only when the context is dropped")
+            .expect("the runtime is taken only on drop")
     }
 
     /// Runs `work` to completion.
@@ -60,19 +61,20 @@ impl Context {
         self.runtime().block_on(work)
     }
 
-    /// Runs `work` with a connection to the cluster. Ctrl-C, SIGTERM and the end of the terminal stop it, so that an
-    /// unfinished download leaves no file, and close the session, so that names reserved by an unfinished upload become
-    /// free at once.
+    /// Runs `work` with a connection to the cluster. SIGINT, SIGTERM and SIGHUP cancel `work` and
+    /// close the session, so that an unfinished download leaves no file and an unfinished upload
+    /// releases its name immediately.
     ///
     /// # Errors
-    /// No address of a metadata node was given, `work` failed, or the user interrupted.
-    pub(crate) fn with_dfs<T>(
+    /// No metadata address is known, `work` failed, or the user interrupted.
+    pub(crate) fn with_client<T>(
         &self,
-        work: impl AsyncFnOnce(&Dfs) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl AsyncFnOnce(&Client) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
         if self.global.client.meta.is_empty() {
-            return Err(Failure::usage("no metadata node was given").hint(
-                "give --meta HOST:PORT,... or set DFS_META_ADDRS; for a cluster made by `dfsctl dev up`: . .dfs/env",
+            return Err(CliError::usage("no metadata address was given").hint(
+                "specify --meta HOST:PORT,... or set DFS_META_ADDRS; after `dfsctl dev up`, \
+                 run `. .dfs/env`",
             ));
         }
         let options = self.global.client.options(format!(
@@ -80,9 +82,10 @@ impl Context {
             host_name(),
             std::process::id()
         ));
-        // Boxed, so that the compiler generates the runtime's loop once per result type instead of once per verb.
-        let session: Pin<Box<dyn Future<Output = Result<T, Failure>> + '_>> = Box::pin(async {
-            let dfs = Dfs::connect_admin(options).await?;
+        // Boxed, so that the runtime's loop is instantiated once per result type instead of once
+        // per command.
+        let session: Pin<Box<dyn Future<Output = Result<T, CliError>> + '_>> = Box::pin(async {
+            let dfs = Client::connect_lazy(options).await?;
             let result = tokio::select! {
                 result = work(&dfs) => result,
                 failure = interrupted() => Err(failure),
@@ -104,7 +107,7 @@ impl Drop for Context {
     }
 }
 
-async fn interrupted() -> Failure {
+async fn interrupted() -> CliError {
     use tokio::signal::unix::{SignalKind, signal};
     let (Ok(mut int), Ok(mut term)) = (
         signal(SignalKind::interrupt()),
@@ -112,7 +115,7 @@ async fn interrupted() -> Failure {
     ) else {
         return std::future::pending().await;
     };
-    let mut hang_up = if ignores_hang_up() {
+    let mut hang_up = if ignores_sighup() {
         None
     } else {
         signal(SignalKind::hangup()).ok()
@@ -124,11 +127,11 @@ async fn interrupted() -> Failure {
         }
     };
     tokio::select! { _ = int.recv() => {}, _ = term.recv() => {}, _ = hung_up => {} }
-    Failure::local("interrupted")
+    CliError::local("interrupted")
 }
 
-/// Whether this process ignores the end of its terminal, as under nohup(1).
-fn ignores_hang_up() -> bool {
+/// Whether this process ignores SIGHUP, as under nohup(1).
+fn ignores_sighup() -> bool {
     let mut present = MaybeUninit::<libc::sigaction>::zeroed();
     // SAFETY: the call only reads the current action of the signal, into memory for which zeros are a valid value.
     let present = unsafe {
@@ -138,29 +141,29 @@ fn ignores_hang_up() -> bool {
     present.sa_sigaction == libc::SIG_IGN
 }
 
-impl From<dfs_client::Error> for Failure {
+impl From<dfs_client::Error> for CliError {
     fn from(error: dfs_client::Error) -> Self {
         let is_local = error.is_local;
-        let mut failure = Self::of(error.code, error);
+        let mut failure = Self::from_code(error.code, error);
         if is_local {
-            // Hints suggest verbs for objects in the cluster. For a local file the message is enough.
+            // The hints refer to objects in the cluster and do not apply to local files.
             failure.hint = None;
         }
         failure
     }
 }
 
-/// Rephrases an error in the user's terms: what was done with which path. The library reports inodes.
-pub(crate) trait On<T> {
+/// Adds the action and the path to an error, because the client library reports only inodes.
+pub(crate) trait PathContext<T> {
     /// `action` is a phrase such as `cannot remove`; `path` starts at the root and has no leading slash.
     ///
     /// # Errors
     /// The same error with a better message.
-    fn on(self, action: &str, path: &[u8]) -> Result<T, Failure>;
+    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError>;
 }
 
-impl<T> On<T> for Result<T, dfs_client::Error> {
-    fn on(self, action: &str, path: &[u8]) -> Result<T, Failure> {
+impl<T> PathContext<T> for Result<T, dfs_client::Error> {
+    fn context(self, action: &str, path: &[u8]) -> Result<T, CliError> {
         self.map_err(|error| {
             let why = match error.code {
                 ErrorCode::NotFound
@@ -170,9 +173,9 @@ impl<T> On<T> for Result<T, dfs_client::Error> {
                 | ErrorCode::NotEmpty => error.code.to_string(),
                 _ => error.to_string(),
             };
-            let failure = Failure::of(
+            let failure = CliError::from_code(
                 error.code,
-                format!("{action} /{}: {why}", crate::text::escape(path)),
+                format!("{action} /{}: {why}", crate::format::escape(path)),
             );
             match wrong_root(path).filter(|_| error.code == ErrorCode::NotFound) {
                 Some(hint) => failure.hint(hint),
@@ -188,7 +191,7 @@ pub(crate) fn wrong_root(path: &[u8]) -> Option<String> {
     let inside = path_through_mount(path)?;
     Some(format!(
         "paths start at the root of the cluster, not of this machine; did you mean /{}?",
-        crate::text::escape(&inside)
+        crate::format::escape(&inside)
     ))
 }
 
@@ -197,7 +200,7 @@ pub(crate) fn wrong_root(path: &[u8]) -> Option<String> {
 fn path_through_mount(path: &[u8]) -> Option<Vec<u8>> {
     let path = Path::new("/").join(OsStr::from_bytes(path));
     // If the mount table cannot be read, there is no hint.
-    let mounts = mounts::mounted().unwrap_or_default();
+    let mounts = mount_control::list_mounts().unwrap_or_default();
     let mount = mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.path))
@@ -228,7 +231,7 @@ pub(crate) fn owner() -> (u32, u32) {
 }
 
 /// Permission bits of a new file or directory after applying the umask of this process.
-pub(crate) fn masked(mode: u32) -> u32 {
+pub(crate) fn apply_umask(mode: u32) -> u32 {
     // The umask can only be read by setting it. No other thread creates files at this time.
     // SAFETY: these calls cannot fail.
     let mask = unsafe {
@@ -243,13 +246,13 @@ pub(crate) fn masked(mode: u32) -> u32 {
 ///
 /// # Errors
 /// The path is empty, or a component is `..` or too long.
-pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, Failure> {
+pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, CliError> {
     let bytes = path.as_bytes();
     if bytes.is_empty() {
-        // Probably an unset variable of a script. It must not mean the root.
-        return Err(Failure::usage("the path is empty").hint("the root directory is /"));
+        // Probably an unset variable in a script, which must not be taken for the root.
+        return Err(CliError::usage("the path is empty").hint("the root directory is /"));
     }
-    let shown = crate::text::escape(bytes);
+    let shown = crate::format::escape(bytes);
     let parts = dfs_common::name::split(bytes).map_err(|code| {
         let has = |name: &[u8]| bytes.split(|b| *b == b'/').any(|part| part == name);
         let why = match code {
@@ -262,7 +265,7 @@ pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, Failure> {
             ),
             _ => code.to_string(),
         };
-        Failure::of(code, format!("path {shown}: {why}"))
+        CliError::from_code(code, format!("path {shown}: {why}"))
     })?;
     Ok(parts.join(&b'/'))
 }
@@ -271,11 +274,11 @@ pub(crate) fn cluster_path(path: &OsStr) -> Result<Vec<u8>, Failure> {
 ///
 /// # Errors
 /// As [`cluster_path`], or the path is the root.
-pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), CliError> {
     let bytes = cluster_path(path)?;
     match bytes.iter().rposition(|b| *b == b'/') {
-        _ if bytes.is_empty() => Err(Failure::usage(
-            "the root directory cannot be made, removed or renamed",
+        _ if bytes.is_empty() => Err(CliError::usage(
+            "the root directory cannot be created, removed or renamed",
         )),
         Some(slash) => Ok((bytes[..slash].to_vec(), bytes[slash + 1..].to_vec())),
         None => Ok((vec![], bytes)),
@@ -283,7 +286,7 @@ pub(crate) fn parent_and_name(path: &OsStr) -> Result<(Vec<u8>, Vec<u8>), Failur
 }
 
 /// The path of `name` in `directory`, as [`cluster_path`] returns it.
-pub(crate) fn below(directory: &[u8], name: &[u8]) -> Vec<u8> {
+pub(crate) fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() {
         name.to_vec()
     } else {
@@ -295,9 +298,9 @@ pub(crate) fn below(directory: &[u8], name: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// The filter is malformed.
-pub(crate) fn start_log(global: &Global) -> Result<(), Failure> {
+pub(crate) fn init_logging(global: &GlobalArgs) -> Result<(), CliError> {
     let filter = tracing_subscriber::EnvFilter::try_new(&global.log)
-        .map_err(|error| Failure::usage(format!("--log {:?}: {error}", global.log)))?;
+        .map_err(|error| CliError::usage(format!("--log {:?}: {error}", global.log)))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(io::stderr().is_terminal())
@@ -315,10 +318,10 @@ pub(crate) fn start_log(global: &Global) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Exit;
+    use crate::exit::ExitStatus;
 
     #[tokio::test]
-    async fn the_end_of_the_terminal_interrupts_unless_it_is_ignored() {
+    async fn sighup_interrupts_unless_ignored() {
         // SAFETY: no other thread depends on the action of this signal.
         let set = |action| unsafe { libc::signal(libc::SIGHUP, action) };
         // SAFETY: the signal is either ignored or handled.
@@ -335,7 +338,7 @@ mod tests {
                 _ = &mut interrupted => panic!("no signal was sent"),
                 () = std::future::ready(()) => {}
             }
-            assert_eq!(ignores_hang_up(), is_ignored);
+            assert_eq!(ignores_sighup(), is_ignored);
             hang_up();
             if !is_ignored {
                 assert_eq!(interrupted.await.message, "interrupted");
@@ -344,16 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn failures_name_the_path_and_keep_their_code() {
+    fn errors_include_path_and_keep_code() {
         let failed =
             |code| Err::<(), _>(dfs_client::Error::new(code, "looking up \"x\" in inode 7"));
         let failure = failed(ErrorCode::NotFound)
-            .on("cannot remove", b"a/x\n")
+            .context("cannot remove", b"a/x\n")
             .expect_err("failed");
         assert_eq!(failure.message, "cannot remove /a/x\\n: not found");
-        assert_eq!(failure.exit, Exit::NotFound);
+        assert_eq!(failure.exit, ExitStatus::NotFound);
         let failure = failed(ErrorCode::TimedOut)
-            .on("cannot remove", b"a")
+            .context("cannot remove", b"a")
             .expect_err("failed");
         assert_eq!(
             failure.message,
@@ -362,13 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_cut_at_the_last_slash() {
+    fn parent_and_name_splits_at_last_slash() {
         let cut = |path: &str| parent_and_name(OsStr::new(path));
         assert_eq!(cut("/a"), Ok((vec![], b"a".to_vec())));
         assert_eq!(cut("a//b/c/"), Ok((b"a/b".to_vec(), b"c".to_vec())));
-        assert_eq!(cut("/").expect_err("root").exit, Exit::Usage);
+        assert_eq!(cut("/").expect_err("root").exit, ExitStatus::Usage);
         let dots = cut("/a/../b").expect_err("dots");
-        assert_eq!(dots.exit, Exit::Usage);
+        assert_eq!(dots.exit, ExitStatus::Usage);
         assert!(dots.message.contains("`..` is not resolved"), "{dots}");
         assert!(
             cut(&"x".repeat(256))
@@ -379,15 +382,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_on_this_machine_gives_no_advice_about_the_cluster() {
+    fn local_errors_have_no_cluster_hint() {
         let error = dfs_client::Error::new(ErrorCode::IsDirectory, "/x is a directory");
         assert!(
-            Failure::from(error.clone())
+            CliError::from(error.clone())
                 .hint
                 .is_some_and(|hint| hint.contains("cp -r"))
         );
         assert_eq!(
-            Failure::from(dfs_client::Error {
+            CliError::from(dfs_client::Error {
                 is_local: true,
                 ..error
             })

@@ -7,7 +7,7 @@ use dfs_common::ErrorCode;
 /// Exit code of dfsctl.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Exit {
+pub enum ExitStatus {
     /// Success; for `status` and `wait`, the cluster is healthy.
     Ok = 0,
     /// The operation failed.
@@ -18,13 +18,13 @@ pub enum Exit {
     NotFound = 3,
     /// The object to create already exists.
     AlreadyExists = 4,
-    /// The cluster answered but is not healthy.
+    /// The cluster responded but is not healthy.
     Unhealthy = 5,
-    /// The cluster cannot be reached or did not answer in time.
+    /// The cluster is unreachable or did not respond in time.
     Unreachable = 6,
-    /// Files have chunks without a good copy.
+    /// Some chunks have no good replica.
     Damaged = 7,
-    /// No damage was found, but some storage nodes could not be asked.
+    /// No damage was found, but some storage nodes were unreachable.
     Incomplete = 8,
 }
 
@@ -43,7 +43,7 @@ Exit codes:
 
 Errors go to stderr, with --json as {\"error\":{\"code\":\"not_found\",\"message\":\"..\",\"hint\":\"..\"}}.";
 
-impl From<ErrorCode> for Exit {
+impl From<ErrorCode> for ExitStatus {
     fn from(code: ErrorCode) -> Self {
         match code {
             ErrorCode::NotFound | ErrorCode::NoAttribute => Self::NotFound,
@@ -67,7 +67,11 @@ impl From<ErrorCode> for Exit {
             | ErrorCode::ReadOnly
             | ErrorCode::NotSupported
             | ErrorCode::SessionExpired
-            | ErrorCode::Stale
+            | ErrorCode::VersionDeleted
+            | ErrorCode::VersionConflict
+            | ErrorCode::NoWriteLease
+            | ErrorCode::AlreadyAcknowledged
+            | ErrorCode::NodeStateConflict
             | ErrorCode::Corrupt
             | ErrorCode::ChunkMissing
             | ErrorCode::WrongNode
@@ -106,7 +110,11 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::Overloaded => "overloaded",
         ErrorCode::NotEnoughNodes => "not_enough_nodes",
         ErrorCode::SessionExpired => "session_expired",
-        ErrorCode::Stale => "stale",
+        ErrorCode::VersionDeleted => "version_deleted",
+        ErrorCode::VersionConflict => "version_conflict",
+        ErrorCode::NoWriteLease => "no_write_lease",
+        ErrorCode::AlreadyAcknowledged => "already_acknowledged",
+        ErrorCode::NodeStateConflict => "node_state_conflict",
         ErrorCode::Corrupt => "corrupt",
         ErrorCode::ChunkMissing => "chunk_missing",
         ErrorCode::WrongNode => "wrong_node",
@@ -117,7 +125,7 @@ pub fn code_name(code: ErrorCode) -> &'static str {
     }
 }
 
-/// What a user can do about an error; `None` if the message says it all.
+/// The next step after an error; `None` if the message is sufficient.
 #[must_use]
 pub fn hint(code: ErrorCode) -> Option<&'static str> {
     match code {
@@ -126,26 +134,33 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::Indeterminate
         | ErrorCode::TimedOut
         | ErrorCode::Overloaded => Some(
-            "see which metadata nodes answer with `dfsctl meta status`; check --meta or DFS_META_ADDRS",
+            "check --meta or DFS_META_ADDRS; `dfsctl meta status` shows which metadata nodes \
+             respond",
         ),
-        ErrorCode::NotEnoughNodes => Some("see which storage nodes are alive with `dfsctl nodes`"),
+        ErrorCode::NotEnoughNodes => Some("`dfsctl node list` shows which storage nodes are alive"),
         ErrorCode::NoSpace | ErrorCode::NoSpaceYet => {
-            Some("see the space left with `dfsctl df`; add storage nodes or delete files")
+            Some("add storage nodes or delete files; `dfsctl df` shows the free space")
         }
         ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
-            Some("see what is at risk with `dfsctl status`")
+            Some("`dfsctl status` shows what is at risk")
         }
-        ErrorCode::NotEmpty => Some("`dfsctl rm -r` removes a directory with its content"),
+        ErrorCode::NotEmpty => Some("use `dfsctl rm -r` to remove a directory and its contents"),
         ErrorCode::IsDirectory => {
-            Some("`dfsctl ls` lists it; whole directories are copied through a mount, with `cp -r`")
+            Some("use `dfsctl ls` to list it, or `cp -r` on a mount to copy it")
         }
-        ErrorCode::SessionExpired | ErrorCode::Stale => Some("run the command again"),
+        ErrorCode::SessionExpired
+        | ErrorCode::VersionDeleted
+        | ErrorCode::VersionConflict
+        | ErrorCode::NoWriteLease
+        | ErrorCode::AlreadyAcknowledged
+        | ErrorCode::NodeStateConflict => Some("run the command again"),
         ErrorCode::Incompatible => Some(
-            "check that --meta or DFS_META_ADDRS names metadata nodes (port 4001), not storage nodes (4000); if so, dfsctl and \
-             the cluster are several versions apart: install the same version",
+            "check that --meta or DFS_META_ADDRS names metadata nodes (port 4001), not \
+             storage nodes (4000); if it does, install the dfsctl version that matches the \
+             cluster",
         ),
         ErrorCode::WrongCluster => {
-            Some("check --meta or DFS_META_ADDRS: they name another cluster")
+            Some("check --meta or DFS_META_ADDRS: the addresses belong to another cluster")
         }
         ErrorCode::NotFound
         | ErrorCode::AlreadyExists
@@ -172,33 +187,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_an_exit_above_zero_and_a_name_of_its_own() {
+    fn every_error_code_has_nonzero_exit_and_unique_name() {
         let names: BTreeSet<_> = ErrorCode::ALL.into_iter().map(code_name).collect();
         assert_eq!(names.len(), ErrorCode::ALL.len());
         for code in ErrorCode::ALL {
-            assert_ne!(Exit::from(code), Exit::Ok, "{code}");
+            assert_ne!(ExitStatus::from(code), ExitStatus::Ok, "{code}");
             assert_ne!(
-                Exit::from(code),
-                Exit::Unhealthy,
-                "{code}: only an answered status is unhealthy"
+                ExitStatus::from(code),
+                ExitStatus::Unhealthy,
+                "{code}: only a status response can be unhealthy"
             );
         }
     }
 
     #[test]
-    fn what_scripts_test_for() {
-        assert_eq!(Exit::from(ErrorCode::NotFound) as u8, 3);
-        assert_eq!(Exit::from(ErrorCode::AlreadyExists) as u8, 4);
-        assert_eq!(Exit::from(ErrorCode::TimedOut) as u8, 6);
-        assert_eq!(Exit::from(ErrorCode::NoSpace) as u8, 1);
+    fn common_exit_codes_are_stable() {
+        assert_eq!(ExitStatus::from(ErrorCode::NotFound) as u8, 3);
+        assert_eq!(ExitStatus::from(ErrorCode::AlreadyExists) as u8, 4);
+        assert_eq!(ExitStatus::from(ErrorCode::TimedOut) as u8, 6);
+        assert_eq!(ExitStatus::from(ErrorCode::NoSpace) as u8, 1);
     }
 
     #[test]
-    fn retryable_codes_mean_the_cluster_did_not_serve() {
+    fn retryable_codes_map_to_unreachable() {
         for code in ErrorCode::ALL {
             assert_eq!(
                 code.is_retryable(),
-                Exit::from(code) == Exit::Unreachable,
+                ExitStatus::from(code) == ExitStatus::Unreachable,
                 "{code}"
             );
         }
@@ -207,15 +222,15 @@ mod tests {
     #[test]
     fn help_lists_every_exit_code() {
         for exit in [
-            Exit::Ok,
-            Exit::Failed,
-            Exit::Usage,
-            Exit::NotFound,
-            Exit::AlreadyExists,
-            Exit::Unhealthy,
-            Exit::Unreachable,
-            Exit::Damaged,
-            Exit::Incomplete,
+            ExitStatus::Ok,
+            ExitStatus::Failed,
+            ExitStatus::Usage,
+            ExitStatus::NotFound,
+            ExitStatus::AlreadyExists,
+            ExitStatus::Unhealthy,
+            ExitStatus::Unreachable,
+            ExitStatus::Damaged,
+            ExitStatus::Incomplete,
         ] {
             assert!(HELP.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");
         }

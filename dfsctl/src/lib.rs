@@ -13,19 +13,19 @@
 pub mod cli;
 pub mod cmd;
 pub mod exit;
-pub mod failure;
+pub mod error;
 pub mod health;
 
 mod context;
 mod output;
-mod text;
+mod format;
 
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches};
-use dfs_common::{config::ParseError, crash};
+use dfs_common::{config::ParseError, failpoint};
 
-use crate::{cli::Cli, exit::Exit, failure::Failure};
+use crate::{cli::Cli, exit::ExitStatus, error::CliError};
 
 /// Definition of the whole command line.
 #[must_use]
@@ -46,10 +46,10 @@ pub fn command() -> clap::Command {
 #[must_use]
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let json_wanted = args.iter().any(|arg| arg == "--json");
-    match crash::arm() {
+    match failpoint::arm() {
         Ok(None) => {}
         Ok(Some(armed)) => eprintln!("dfsctl: warning: {armed}"),
-        Err(error) => return Failure::usage(error).report(json_wanted),
+        Err(error) => return CliError::usage(error).report(json_wanted),
     }
     let cli = match dfs_common::config::parse(command(), args) {
         Ok(matches) => Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
@@ -59,42 +59,42 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Ok(cli) => {
             let json = cli.global.json;
             match cmd::run(cli) {
-                Ok(()) => ExitCode::from(Exit::Ok as u8),
+                Ok(()) => ExitCode::from(ExitStatus::Ok as u8),
                 Err(failure) => failure.report(json),
             }
         }
-        Err(error) => refuse(error, json_wanted),
+        Err(error) => report_parse_error(error, json_wanted),
     }
 }
 
 /// Prints the help, the version, or an error of the command line.
-fn refuse(error: ParseError, json: bool) -> ExitCode {
+fn report_parse_error(error: ParseError, json: bool) -> ExitCode {
     match error {
         ParseError::Clap(error) if !error.use_stderr() || !json => {
             // If even the help text cannot be printed, nothing else can be done.
             drop(error.print());
             ExitCode::from(if error.use_stderr() {
-                Exit::Usage
+                ExitStatus::Usage
             } else {
-                Exit::Ok
+                ExitStatus::Ok
             } as u8)
         }
         ParseError::Clap(error) => {
             // The first paragraph describes the error; the others repeat the usage.
             let text = error.to_string();
             let first = text.split("\n\n").next().unwrap_or_default();
-            Failure::usage(first.trim_start_matches("error: "))
+            CliError::usage(first.trim_start_matches("error: "))
                 .hint("try --help")
                 .report(json)
         }
-        ParseError::File(error) => Failure::usage(error).report(json),
+        ParseError::File(error) => CliError::usage(error).report(json),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Verb;
+    use crate::cli::Command;
 
     fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
         let args = std::iter::once("dfsctl").chain(line.iter().copied());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_original_command_line() {
+    fn original_commands_keep_their_spelling() {
         for line in [
             &["upload", "--file", "F", "--name", "N"][..],
             &["upload", "--file", "F", "--name", "N", "--resume"],
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn global_options_stand_before_or_behind_the_verb() {
+    fn global_options_are_accepted_before_and_after_the_command() {
         for line in [
             &["--meta", "a:1,b:2", "--json", "status"][..],
             &["status", "--json", "--meta", "a:1,b:2"],
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn verbs_and_their_options() {
+    fn commands_parse_their_options() {
         for line in [
             "ls",
             "ls -l /a",
@@ -161,7 +161,7 @@ mod tests {
             "trash list --prefix /a --since 2h",
             "trash restore /a --to /b --parents",
             "trash restore -r /a",
-            "trash empty --older 12h --yes /a",
+            "trash empty --older-than 12h --yes /a",
             "trash retention",
             "trash retention 0",
             "wait healthy --timeout 10s",
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_any_bytes() {
+    fn paths_need_not_be_utf8() {
         use std::os::unix::ffi::OsStringExt as _;
         let args = [
             "dfsctl".into(),
@@ -230,7 +230,7 @@ mod tests {
         let cli = Cli::from_arg_matches(&command().try_get_matches_from(args).expect("parses"))
             .expect("fits");
         assert!(
-            matches!(cli.verb, Verb::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec()))
+            matches!(cli.verb, Command::Cat(cat) if cat.path == OsString::from_vec(b"/a\xff".to_vec()))
         );
     }
 }

@@ -1,7 +1,6 @@
-//! Standard output: lines for people, or one JSON document.
+//! Standard output: text, or one JSON document.
 //!
-//! Write errors are returned as [`Failure::stdout`] instead of causing a panic, so that `dfsctl ls | head` ends
-//! quietly.
+//! Write errors are returned instead of causing a panic, so that `dfsctl ls | head` exits quietly.
 
 use std::{
     fmt::Display,
@@ -10,11 +9,11 @@ use std::{
 
 use serde::Serialize;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// Writes a line to standard error. Errors are ignored: there is no other place to report them, and the work must
 /// continue.
-pub(crate) fn complain(text: impl Display) {
+pub(crate) fn print_stderr(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
@@ -32,16 +31,16 @@ impl Output {
     ///
     /// # Errors
     /// Standard output is closed or full.
-    pub(crate) fn line(self, text: impl AsRef<str>) -> Result<(), Failure> {
+    pub(crate) fn line(self, text: impl AsRef<str>) -> Result<(), CliError> {
         let mut out = io::stdout().lock();
-        writeln!(out, "{}", text.as_ref()).map_err(|error| Failure::stdout(&error))
+        writeln!(out, "{}", text.as_ref()).map_err(|error| CliError::stdout(&error))
     }
 
     /// Prints lines in one write.
     ///
     /// # Errors
     /// As [`Output::line`].
-    pub(crate) fn lines(self, lines: &[String]) -> Result<(), Failure> {
+    pub(crate) fn lines(self, lines: &[String]) -> Result<(), CliError> {
         let mut text = lines.join("\n");
         if !text.is_empty() {
             text.push('\n');
@@ -49,29 +48,29 @@ impl Output {
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes())
             .and_then(|()| out.flush())
-            .map_err(|error| Failure::stdout(&error))
+            .map_err(|error| CliError::stdout(&error))
     }
 
     /// Prints `value` as one line of JSON.
     ///
     /// # Errors
     /// As [`Output::line`].
-    pub(crate) fn value<T: Serialize>(self, value: &T) -> Result<(), Failure> {
-        let text = serde_json::to_string(value).map_err(Failure::local)?;
+    pub(crate) fn print_json<T: Serialize>(self, value: &T) -> Result<(), CliError> {
+        let text = serde_json::to_string(value).map_err(CliError::local)?;
         self.line(text)
     }
 
     /// Prints a note about the result to standard error, unless `--quiet` or `--json` is given.
     pub(crate) fn note(self, text: impl AsRef<str>) {
         if !self.quiet && !self.json {
-            complain(text.as_ref());
+            print_stderr(text.as_ref());
         }
     }
 
     /// Prints a warning to standard error, even with `--quiet`, but not with `--json`.
     pub(crate) fn warn(self, text: impl AsRef<str>) {
         if !self.json {
-            complain(format!("warning: {}", text.as_ref()));
+            print_stderr(format!("warning: {}", text.as_ref()));
         }
     }
 

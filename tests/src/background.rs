@@ -1,4 +1,4 @@
-//! A mount in the background, as created by `mount`: a supervisor and the process that serves.
+//! A daemonized mount, as created by `mount`: a supervisor and a server process.
 
 use std::{
     fs,
@@ -12,30 +12,30 @@ use crate::{Cluster, bins, crash::VARIABLE, mount, process, program, wait};
 
 /// A mount in the background. Dropping it kills its processes and detaches the mount point.
 #[derive(Debug)]
-pub struct Background {
+pub struct DaemonMount {
     path: PathBuf,
     log: PathBuf,
     supervisor: u32,
 }
 
-impl Background {
+impl DaemonMount {
     /// Mounts with `-o options`, which may be empty.
     ///
     /// # Errors
     /// The mount does not come up.
     pub fn start(cluster: &Cluster, name: &str, options: &str) -> Result<Self> {
-        Self::start_to_die(cluster, name, options, "")
+        Self::start_with_crash_point(cluster, name, options, "")
     }
 
-    /// As [`Background::start`], but the first serving process dies at the crash point `point`, unless that is empty.
+    /// As [`DaemonMount::start`], but the first serving process dies at the crash point `point`, unless that is empty.
     ///
     /// # Errors
     /// The mount does not come up.
-    pub fn start_to_die(cluster: &Cluster, name: &str, options: &str, point: &str) -> Result<Self> {
+    pub fn start_with_crash_point(cluster: &Cluster, name: &str, options: &str, point: &str) -> Result<Self> {
         Self::start_program(&bins::path("mount.dfs")?, cluster, name, options, point)
     }
 
-    /// As [`Background::start_to_die`], but runs the given program file.
+    /// As [`DaemonMount::start_with_crash_point`], but runs the given program file.
     ///
     /// # Errors
     /// The mount does not come up.
@@ -89,7 +89,7 @@ impl Background {
         &self.log
     }
 
-    /// What `dfsctl mount status` says about the mount.
+    /// The output of `dfsctl mount status` for this mount.
     fn status(&self) -> Result<Value> {
         let output = program::dfsctl(&["mount", "status", text(&self.path)?, "--json"])?;
         let all: Value =
@@ -100,10 +100,10 @@ impl Background {
     /// The status that the mount reports.
     ///
     /// # Errors
-    /// No process serves the mount, or it does not answer in time.
+    /// No process serves the mount, or it does not respond in time.
     pub fn report(&self) -> Result<Value> {
-        // On a busy machine, the answer may take longer than dfsctl waits for it.
-        let status = wait::until_some("the mount answers", || match self.status() {
+        // On a busy machine, the response may take longer than dfsctl waits.
+        let status = wait::until_some("the mount responds", || match self.status() {
             Ok(status) if status["state"] == "not-responding" => None,
             status => Some(status),
         })??;
@@ -118,7 +118,7 @@ impl Background {
     /// # Errors
     /// No process serves the mount.
     pub fn server(&self) -> Result<u32> {
-        // Known even if the process does not answer in time.
+        // Known even if the process does not respond in time.
         let pid = self.status()?["pid"].as_u64().context("a pid")?;
         Ok(u32::try_from(pid)?)
     }
@@ -139,13 +139,13 @@ impl Background {
         Ok(pid)
     }
 
-    /// Replaces the serving process, in good order.
+    /// Replaces the server process gracefully.
     ///
     /// # Errors
-    /// The process has refused.
+    /// The process rejected the upgrade.
     pub fn upgrade(&self) -> Result<()> {
-        let told = program::dfsctl(&["mount", "upgrade", text(&self.path)?])?;
-        ensure!(told.code == 0, "{told:?}");
+        let response = program::dfsctl(&["mount", "upgrade", text(&self.path)?])?;
+        ensure!(response.code == 0, "{response:?}");
         Ok(())
     }
 
@@ -168,12 +168,12 @@ impl Background {
         let output = program::run(Path::new("umount"), &[text(&self.path)?])?;
         ensure!(output.code == 0, "{output:?}");
         wait::until("both processes end", || {
-            !runs(server) && !runs(self.supervisor)
+            !is_running(server) && !is_running(self.supervisor)
         })
     }
 }
 
-impl Drop for Background {
+impl Drop for DaemonMount {
     fn drop(&mut self) {
         let server = self.server().ok();
         for pid in [Some(self.supervisor).filter(|pid| *pid != 0), server]
@@ -190,7 +190,7 @@ impl Drop for Background {
 
 /// Whether a process exists and is not a zombie.
 #[must_use]
-pub fn runs(pid: u32) -> bool {
+pub fn is_running(pid: u32) -> bool {
     stat(pid).is_ok_and(|stat| !stat.starts_with('Z'))
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 /// The program has not been built.
 pub fn path(name: &str) -> Result<PathBuf> {
     let here = std::env::current_exe().context("own path")?;
-    // The executable is target/release/deps/cluster-1234 or target/release/dfs-bench.
+    // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-bench.
     let dir = here
         .ancestors()
         .find(|dir| dir.join("dfsctl").is_file())
@@ -25,7 +25,8 @@ pub fn path(name: &str) -> Result<PathBuf> {
     let path = dir.join(file);
     ensure!(
         path.is_file(),
-        "{name} is not built: run `cargo build --release --workspace --bins` first"
+        "{name} is not built: run `cargo build --workspace --bins` with the same profile \
+         first"
     );
     Ok(path)
 }

@@ -1,26 +1,27 @@
-//! Chaos tests: a real cluster, with each process on its own machine, is used under many kinds of faults and then
-//! checked.
+//! Chaos tests: a real cluster, with each process in its own network namespace, runs under many
+//! kinds of faults and is then checked.
 //!
-//! A run consists of one cluster and several rounds. In each round, workers ([`worker`]) use two mounts while faults
-//! occur according to a schedule derived from the seed ([`schedule`], `field`). Then all faults end. Within fixed time
-//! limits the workers must make progress, every node must be available, every chunk must have all its copies, and
-//! everything that was acknowledged must be readable (`audit`). The histories of small files must be linearizable
-//! (`judge`).
+//! A run consists of one cluster and several rounds. In each round, workers ([`worker`]) use two
+//! mounts while the nemesis injects faults according to a schedule derived from the seed
+//! ([`schedule`]). Then all faults end. Within fixed time limits the workers must make progress,
+//! every node must be available, every chunk must be fully replicated, and everything that was
+//! acknowledged must be readable (`audit`). The histories of small files must be linearizable
+//! (`checker`).
 //!
-//! During faults, operations may fail, but only within their deadline. Never allowed are wrong bytes, loss of
-//! acknowledged data, operations that exceed their deadline, processes that cannot be killed or that exit on their own,
-//! and panics.
+//! During faults, operations may fail, but only within their deadline. Never allowed are wrong
+//! bytes, loss of acknowledged data, operations that exceed their deadline, processes that cannot
+//! be killed or that exit on their own, and panics.
 
 mod audit;
 mod damage;
-mod field;
+mod nemesis;
 pub mod journal;
-mod judge;
-mod peace;
+mod checker;
+mod recovery;
 mod register;
 pub mod schedule;
 mod tree;
-mod watch;
+mod workers;
 pub mod worker;
 
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -31,23 +32,24 @@ use crate::Cluster;
 
 /// Settings of a run.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ChaosSettings {
     /// Seed of the first round. Each further round adds 1.
     pub seed: u64,
     /// Number of rounds on the same cluster.
     pub rounds: u64,
     /// Duration of the faults in each round.
     pub round: Duration,
-    /// Faults of each round, instead of those that follow from the seed. Each waits until it is possible.
-    pub script: Option<Vec<schedule::Strike>>,
+    /// A fixed schedule for each round instead of the seeded one. Each fault waits until it is
+    /// possible.
+    pub script: Option<Vec<schedule::ScheduledFault>>,
     /// Whether to print every fault.
     pub verbose: bool,
 }
 
 /// Results of a run.
 #[derive(Clone, Default, Debug)]
-pub struct Report {
-    /// Broken promises; empty if the run passed.
+pub struct ChaosReport {
+    /// Violated guarantees; empty if the run passed.
     pub findings: Vec<String>,
     /// Number of faults of each kind.
     pub faults: BTreeMap<String, u64>,
@@ -67,7 +69,7 @@ pub struct Report {
     pub healed_in: Duration,
 }
 
-impl Report {
+impl ChaosReport {
     /// Adds the results of another run.
     pub fn add(&mut self, other: Self) {
         self.findings.extend(other.findings);
@@ -77,9 +79,9 @@ impl Report {
         for (kind, count) in other.remarks {
             *self.remarks.entry(kind).or_default() += count;
         }
-        for (what, (well, failed)) in other.steps {
+        for (what, (succeeded, failed)) in other.steps {
             let sum = self.steps.entry(what).or_default();
-            *sum = (sum.0 + well, sum.1 + failed);
+            *sum = (sum.0 + succeeded, sum.1 + failed);
         }
         let sum = |a: (usize, usize), b: (usize, usize)| (a.0 + b.0, a.1 + b.1);
         self.operations = sum(self.operations, other.operations);
@@ -90,7 +92,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults: u64 = self.faults.values().sum();
         writeln!(
@@ -106,14 +108,14 @@ impl fmt::Display for Report {
         let (objects, undecided) = self.histories;
         writeln!(
             f,
-            "{operations} operations on small files, {unknown} without a certain answer"
+            "{operations} operations on small files, {unknown} with an unknown outcome"
         )?;
         writeln!(
             f,
-            "{objects} histories judged, {undecided} of them too long"
+            "{objects} histories checked, {undecided} of them too long to decide"
         )?;
-        for (what, (well, failed)) in &self.steps {
-            writeln!(f, "  {what:<22} {well:>5} without error, {failed} with one")?;
+        for (what, (succeeded, failed)) in &self.steps {
+            writeln!(f, "  {what:<22} {succeeded:>5} succeeded, {failed} failed")?;
         }
         let (in_trees, small) = self.acknowledged;
         writeln!(
@@ -141,7 +143,7 @@ const SUPERVISED: &str = "mnt-2";
 ///
 /// # Errors
 /// The cluster does not come up, or something outside of the cluster fails.
-pub fn run(settings: &Settings) -> Result<Report> {
+pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
@@ -162,16 +164,16 @@ pub fn run(settings: &Settings) -> Result<Report> {
         cluster.mount_with(&options)?,
         cluster.mount_supervised(&options)?,
     ];
-    let mut field = field::Field::new(cluster, mounts, settings.verbose)?;
+    let mut nemesis = nemesis::Nemesis::new(cluster, mounts, settings.verbose)?;
     for round in 0..settings.rounds {
-        field.round(
+        nemesis.round(
             settings.seed + round,
             settings.round,
             settings.script.as_deref(),
         )?;
-        if !field.report.findings.is_empty() {
+        if !nemesis.report.findings.is_empty() {
             break;
         }
     }
-    field.finish()
+    nemesis.finish()
 }

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::{
     Mount, bins,
     disk::Disk,
-    logs::{self, Expectations},
+    logs::{self, ExpectedLogs},
     network::{self, Network, Site},
     process::Process,
     program::run_on,
@@ -29,7 +29,7 @@ pub struct Builder {
     storages: usize,
     meta_flags: Vec<(String, String)>,
     storage_flags: Vec<(String, String)>,
-    expected: Expectations,
+    expected: ExpectedLogs,
     /// Number of machines for mounts, if each process has its own machine.
     machines: Option<usize>,
 }
@@ -63,14 +63,15 @@ impl Builder {
         self
     }
 
-    /// Allows WARN lines in the logs, because the test causes failures. ERROR lines and panics are still not allowed.
+    /// Allows WARN lines in the logs, because the test causes failures. ERROR lines and panics are
+    /// still not allowed.
     ///
-    /// Storage nodes that do not answer are detected within seconds, so that the test does not take long. Elsewhere, a
-    /// busy machine would make healthy nodes suspect.
+    /// Also shortens the failure detector's timeouts, so that the test does not take long. Other
+    /// tests keep the defaults, because a busy machine would make healthy nodes suspect.
     #[must_use]
     pub fn faults(mut self) -> Self {
         self.expected.warnings = true;
-        // What the test has set itself stays.
+        // Flags that the test has set take precedence.
         let own = std::mem::take(&mut self.meta_flags);
         let short = self
             .meta_flag("--suspect", "1500ms")
@@ -168,7 +169,7 @@ pub struct Cluster {
     storages: Vec<String>,
     processes: Vec<Process>,
     mounts: usize,
-    expected: Expectations,
+    expected: ExpectedLogs,
     finished: bool,
     meta_flags: Vec<(String, String)>,
     site: Site,
@@ -186,7 +187,7 @@ impl Cluster {
             storages: 3,
             meta_flags: vec![("--heartbeat".to_owned(), "300ms".to_owned())],
             storage_flags: Vec::new(),
-            expected: Expectations::default(),
+            expected: ExpectedLogs::default(),
             machines: None,
         }
     }
@@ -422,7 +423,7 @@ impl Cluster {
         self.wait_alive(self.storages.len())?;
         // A majority is enough to form the cluster. A node that joins a moment later must first catch up and cannot
         // replace another one before that.
-        wait::until("all metadata nodes take part", || {
+        wait::until("all metadata nodes have joined", || {
             self.status().is_ok_and(|status| {
                 let members = status["meta"]["members"]
                     .as_array()
@@ -457,23 +458,23 @@ impl Cluster {
         self.node(name).stop()
     }
 
-    /// Starts a metadata node that has to join the others again, and waits until it takes part.
+    /// Starts a metadata node that has to rejoin the group, and waits until it is a voter.
     ///
     /// # Errors
-    /// The node does not start, or is not filled in time.
+    /// The node does not start, or does not catch up in time.
     pub fn start_joining(&mut self, name: &str) -> Result<()> {
         let log = self.log(name);
         // It may have joined before.
         let joins = || {
             fs::read_to_string(&log)
-                .map_or(0, |log| log.matches("has caught up and takes part").count())
+                .map_or(0, |log| log.matches("has caught up and is now a full member").count())
         };
         let before = joins();
         self.start(name)?;
         wait::until(&format!("{name} takes part"), || joins() > before)
     }
 
-    /// Waits until the cluster answers and `count` storage nodes are alive.
+    /// Waits until the cluster responds and `count` storage nodes are alive.
     ///
     /// # Errors
     /// This does not happen in time.
@@ -486,9 +487,9 @@ impl Cluster {
                 .iter_mut()
                 .find_map(|p| p.ended().map(|status| (p, status)))
             {
-                let said = logs::tail(process.log(), 20);
+                let output_text = logs::tail(process.log(), 20);
                 return Some(Err(anyhow!(
-                    "{} ended with {status}: {said}",
+                    "{} ended with {status}: {output_text}",
                     process.name()
                 )));
             }
@@ -506,15 +507,15 @@ impl Cluster {
         waited.with_context(|| last)?
     }
 
-    /// Waits until every chunk has all its copies.
+    /// Waits until every chunk is fully replicated.
     ///
     /// # Errors
     /// This does not happen in time.
     pub fn wait_healthy(&self) -> Result<()> {
-        let timeout = format!("{}s", wait::PATIENCE.as_secs());
+        let timeout = format!("{}s", wait::TIMEOUT.as_secs());
         self.dfsctl_ok(&["wait", "healthy", "--timeout", &timeout])?;
-        // The last copies of new chunks may still be on their way in a healthy cluster.
-        wait::until("every chunk has all its copies", || {
+        // Even in a healthy cluster, the last replicas of new chunks may still be in flight.
+        wait::until("every chunk is fully replicated", || {
             self.status().is_ok_and(|status| {
                 status["healthy"] == true && status["chunks"]["under_replicated"] == 0
             })
@@ -613,7 +614,7 @@ impl Cluster {
         for mut mount in mounts {
             mount.stop()?;
         }
-        // Stop the storage nodes first, as an administrator would, so that they can sign off at the metadata.
+        // Stop the storage nodes first, as an administrator would, so that they can deregister.
         for process in self.processes.iter_mut().rev() {
             if let Some(status) = process.ended() {
                 bail!("{} had ended with {status}", process.name());

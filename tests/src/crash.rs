@@ -37,7 +37,7 @@ impl Process {
             .wait_exit()
             .with_context(|| format!("{} was to die at {point}", self.name()))?;
         self.set_env(VARIABLE, None);
-        died_there(status, point, &logs::tail(self.log(), 40))
+        ensure_crashed_at(status, point, &logs::tail(self.log(), 40))
             .with_context(|| self.name().to_owned())
     }
 }
@@ -46,12 +46,12 @@ impl Process {
 ///
 /// # Errors
 /// The process ended in another way.
-pub fn died_there(status: ExitStatus, point: &str, said: &str) -> Result<()> {
+pub fn ensure_crashed_at(status: ExitStatus, point: &str, output_text: &str) -> Result<()> {
     let name = point.split(':').next().unwrap_or_default();
     let killed = process::killed_by(status) == Some(libc::SIGKILL);
     ensure!(
-        killed && said.contains(&format!("crash point {name}: ")),
-        "ended with {status}, not at {point}: {said}"
+        killed && output_text.contains(&format!("crash point {name}: ")),
+        "ended with {status}, not at {point}: {output_text}"
     );
     Ok(())
 }
@@ -106,7 +106,7 @@ impl Mount {
     /// The mount does not die in time, dies in another way, or does not come up again.
     pub fn await_crash(&mut self, point: &str) -> Result<()> {
         self.process_mut().await_crash(point)?;
-        self.let_go();
+        self.detach();
         self.start_again()
     }
 }

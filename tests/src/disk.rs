@@ -84,9 +84,9 @@ impl Disk {
     }
 }
 
-/// A disk that does not answer writes.
+/// A disk on which writes hang.
 #[derive(Debug)]
-#[must_use = "the disk answers again when this is dropped"]
+#[must_use = "the disk is thawed when this is dropped"]
 pub struct Frozen {
     mounted: PathBuf,
 }

@@ -45,8 +45,8 @@ pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Starts a program that writes its input to a file and syncs it at the end. It starts no other programs: these would
-/// close the inherited descriptor, and thereby publish the file.
+/// Starts a process that writes its input to a file and syncs it at the end. It has no child
+/// processes: those would close the inherited descriptor, and thereby commit the file.
 ///
 /// # Errors
 /// `dd` cannot be started.

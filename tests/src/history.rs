@@ -1,13 +1,13 @@
-//! Checks whether a history of operations is linearizable, that is, whether a single order of the operations explains
-//! all answers.
+//! Checks whether a history of operations is linearizable, that is, whether a single order of the
+//! operations explains all outcomes.
 //!
-//! An operation that failed without a definite answer is unknown, not absent: it may take effect at any time after the
-//! call, or never.
+//! An operation that failed without a definite outcome is unknown, not absent: it may take effect
+//! at any time after the call, or never.
 //!
-//! The search is the algorithm of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the cache of
-//! Lowe ("Testing for linearizability", 2017): a depth-first search over the possible next operations that remembers
-//! the states it has tried. Each object is checked separately, because a history is linearizable if and only if the
-//! history of each object is.
+//! The search is the algorithm of Wing and Gong ("Testing and verifying concurrent objects", 1993)
+//! with the cache of Lowe ("Testing for linearizability", 2017): a depth-first search over the
+//! possible next operations that remembers the states it has tried. Each object is checked
+//! separately, because a history is linearizable if and only if the history of each object is.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -82,9 +82,9 @@ pub enum Call {
     List,
 }
 
-/// The answer to an operation.
+/// The outcome of an operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Outcome {
     /// The operation took effect.
     Done,
     /// The value of the register.
@@ -103,7 +103,7 @@ pub enum Answer {
     Unknown,
 }
 
-/// An operation with its answer.
+/// An operation with its outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
     /// The object that it acts on.
@@ -112,10 +112,10 @@ pub struct Operation {
     pub call: Call,
     /// Time of the call.
     pub called: Ns,
-    /// Time of the answer.
+    /// Time of the response.
     pub returned: Ns,
-    /// The answer.
-    pub answer: Answer,
+    /// The outcome.
+    pub outcome: Outcome,
     /// Name of the client.
     pub client: String,
 }
@@ -134,7 +134,7 @@ impl fmt::Display for Operation {
         write!(
             f,
             "{from:>10.4} .. {to:>10.4} {} {:?} -> {:?}",
-            self.client, self.call, self.answer
+            self.client, self.call, self.outcome
         )
     }
 }
@@ -146,34 +146,34 @@ struct State {
 }
 
 impl State {
-    /// The state after the operation; `None` if the answer contradicts the current state.
+    /// The state after the operation; `None` if the outcome contradicts the current state.
     fn after(&self, operation: &Operation) -> Option<Self> {
-        let unknown = operation.answer == Answer::Unknown;
-        let answered = |answer: Answer| unknown || operation.answer == answer;
+        let unknown = operation.outcome == Outcome::Unknown;
+        let has_outcome = |outcome: Outcome| unknown || operation.outcome == outcome;
         let mut next = self.clone();
         match &operation.call {
             Call::Write { value } => {
                 next.value = *value;
-                answered(Answer::Done).then_some(next)
+                has_outcome(Outcome::Done).then_some(next)
             }
-            Call::Read => answered(Answer::Value(self.value)).then_some(next),
+            Call::Read => has_outcome(Outcome::Value(self.value)).then_some(next),
             Call::Put { name, ino } => {
                 next.names.insert(*name, *ino);
-                answered(Answer::Done).then_some(next)
+                has_outcome(Outcome::Done).then_some(next)
             }
             Call::Link { name, ino } => {
                 let taken = next.names.contains_key(name);
                 next.names.entry(*name).or_insert(*ino);
-                answered(if taken { Answer::Exists } else { Answer::Done }).then_some(next)
+                has_outcome(if taken { Outcome::Exists } else { Outcome::Done }).then_some(next)
             }
-            Call::Make { name } => match (self.names.get(name), &operation.answer) {
-                (Some(_), Answer::Exists) => Some(next),
-                (None, Answer::Made(ino)) => {
+            Call::Make { name } => match (self.names.get(name), &operation.outcome) {
+                (Some(_), Outcome::Exists) => Some(next),
+                (None, Outcome::Made(ino)) => {
                     next.names.insert(*name, *ino);
                     Some(next)
                 }
                 // The number of the created file is unknown, so a unique placeholder represents it.
-                (None, Answer::Unknown) => {
+                (None, Outcome::Unknown) => {
                     next.names.insert(*name, u64::MAX - operation.called);
                     Some(next)
                 }
@@ -181,7 +181,7 @@ impl State {
             },
             Call::Unlink { name } => {
                 let found = next.names.remove(name).is_some();
-                answered(if found { Answer::Done } else { Answer::Missing }).then_some(next)
+                has_outcome(if found { Outcome::Done } else { Outcome::Missing }).then_some(next)
             }
             Call::Rename {
                 from,
@@ -194,32 +194,32 @@ impl State {
                 let right = match (source, target) {
                     (None, Some(_)) if *no_replace => {
                         return (unknown
-                            || matches!(operation.answer, Answer::Missing | Answer::Exists))
+                            || matches!(operation.outcome, Outcome::Missing | Outcome::Exists))
                         .then_some(next);
                     }
-                    (None, _) => Answer::Missing,
-                    (Some(_), None) if *exchange => Answer::Missing,
-                    (Some(_), Some(_)) if *no_replace => Answer::Exists,
+                    (None, _) => Outcome::Missing,
+                    (Some(_), None) if *exchange => Outcome::Missing,
+                    (Some(_), Some(_)) if *no_replace => Outcome::Exists,
                     (Some(source), Some(target)) if *exchange => {
                         next.names.insert(*from, target);
                         next.names.insert(*to, source);
-                        Answer::Done
+                        Outcome::Done
                     }
                     (Some(source), _) => {
                         next.names.remove(from);
                         next.names.insert(*to, source);
-                        Answer::Done
+                        Outcome::Done
                     }
                 };
-                answered(right).then_some(next)
+                has_outcome(right).then_some(next)
             }
-            Call::Lookup { name } => match (self.names.get(name), &operation.answer) {
-                (Some(ino), Answer::Found(found)) => same(*ino, *found).then_some(next),
-                (None, Answer::Missing) => Some(next),
+            Call::Lookup { name } => match (self.names.get(name), &operation.outcome) {
+                (Some(ino), Outcome::Found(found)) => same(*ino, *found).then_some(next),
+                (None, Outcome::Missing) => Some(next),
                 _ => None,
             },
-            Call::List => match &operation.answer {
-                Answer::Names(names) => {
+            Call::List => match &operation.outcome {
+                Outcome::Names(names) => {
                     let fits = names.len() == self.names.len()
                         && names
                             .iter()
@@ -241,28 +241,29 @@ fn same(ino: u64, found: u64) -> bool {
 /// Result of a check.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// An order of the operations explains all answers.
+    /// An order of the operations explains all outcomes.
     Linearizable,
-    /// No order explains all answers. Describes the operations that cannot follow the longest explainable prefix.
+    /// No order explains all outcomes. Describes the operations that cannot follow the longest
+    /// explainable prefix.
     Violated(String),
-    /// The search was given up.
+    /// The search was aborted.
     TooLong,
 }
 
-/// Number of states after which the search is given up.
+/// Number of states after which the search is aborted.
 const TRIED_MAX: usize = 300_000;
 
-/// Searches for an order of the operations on one object that explains every answer. A register initially has the value
-/// 0, a directory is initially empty.
+/// Searches for an order of the operations on one object that explains every outcome. A register
+/// initially has the value 0, a directory is initially empty.
 #[must_use]
 pub fn check(mut operations: Vec<Operation>) -> Verdict {
     operations.retain(|o| {
-        o.answer != Answer::Unknown
+        o.outcome != Outcome::Unknown
             || !matches!(o.call, Call::Read | Call::Lookup { .. } | Call::List)
     });
     for operation in operations
         .iter_mut()
-        .filter(|o| o.answer == Answer::Unknown)
+        .filter(|o| o.outcome == Outcome::Unknown)
     {
         operation.returned = Ns::MAX;
     }
@@ -373,20 +374,20 @@ impl Search<'_> {
     }
 }
 
-/// As [`check`], but first tries without the unanswered changes whose value was never observed. An order without them
-/// is valid too, and is found much faster.
+/// As [`check`], but first tries without the unknown mutations whose value was never observed. An
+/// order without them is valid too, and is found much faster.
 #[must_use]
 pub fn decide(operations: Vec<Operation>) -> Verdict {
     let seen: BTreeSet<u64> = operations
         .iter()
-        .filter_map(|operation| match operation.answer {
-            Answer::Found(value) | Answer::Value(value) => Some(value),
+        .filter_map(|operation| match operation.outcome {
+            Outcome::Found(value) | Outcome::Value(value) => Some(value),
             _ => None,
         })
         .collect();
     let is_seen = |operation: &&Operation| match operation.call {
         Call::Put { ino: value, .. } | Call::Link { ino: value, .. } | Call::Write { value } => {
-            operation.answer != Answer::Unknown || seen.contains(&value)
+            operation.outcome != Outcome::Unknown || seen.contains(&value)
         }
         _ => true,
     };
@@ -401,77 +402,77 @@ pub fn decide(operations: Vec<Operation>) -> Verdict {
 mod tests {
     use super::*;
 
-    fn operation(called: Ns, returned: Ns, call: Call, answer: Answer) -> Operation {
+    fn operation(called: Ns, returned: Ns, call: Call, outcome: Outcome) -> Operation {
         Operation {
             object: Object::Register(0),
             call,
             called,
             returned,
-            answer,
+            outcome,
             client: "c".into(),
         }
     }
 
     #[test]
     fn orders_are_found_or_refuted() {
-        let write = |from, to, value, answer| operation(from, to, Call::Write { value }, answer);
-        let read = |from, to, value| operation(from, to, Call::Read, Answer::Value(value));
+        let write = |from, to, value, outcome| operation(from, to, Call::Write { value }, outcome);
+        let read = |from, to, value| operation(from, to, Call::Read, Outcome::Value(value));
         let good = vec![
-            write(0, 10, 1, Answer::Done),
+            write(0, 10, 1, Outcome::Done),
             read(5, 6, 0),
             read(7, 8, 1),
             read(11, 12, 1),
         ];
         assert_eq!(check(good), Verdict::Linearizable);
-        let stale = vec![write(0, 10, 1, Answer::Done), read(11, 12, 0)];
+        let stale = vec![write(0, 10, 1, Outcome::Done), read(11, 12, 0)];
         assert!(matches!(check(stale), Verdict::Violated(_)));
-        let back = vec![write(0, 10, 1, Answer::Done), read(2, 3, 1), read(4, 5, 0)];
+        let back = vec![write(0, 10, 1, Outcome::Done), read(2, 3, 1), read(4, 5, 0)];
         assert!(matches!(check(back), Verdict::Violated(_)));
         let late = vec![
-            write(0, 1, 1, Answer::Unknown),
-            write(2, 3, 2, Answer::Done),
+            write(0, 1, 1, Outcome::Unknown),
+            write(2, 3, 2, Outcome::Done),
             read(4, 5, 2),
             read(6, 7, 1),
         ];
         assert_eq!(
             check(late),
             Verdict::Linearizable,
-            "what is unknown may come late"
+            "an operation with an unknown outcome may take effect late"
         );
     }
 
     #[test]
     fn one_of_two_links_to_a_name_wins() {
-        let link = |called, returned, ino, answer| {
-            operation(called, returned, Call::Link { name: 1, ino }, answer)
+        let link = |called, returned, ino, outcome| {
+            operation(called, returned, Call::Link { name: 1, ino }, outcome)
         };
-        let lookup = |at, ino| operation(at, at + 1, Call::Lookup { name: 1 }, Answer::Found(ino));
+        let lookup = |at, ino| operation(at, at + 1, Call::Lookup { name: 1 }, Outcome::Found(ino));
         let one = vec![
-            link(0, 10, 7, Answer::Done),
-            link(0, 10, 8, Answer::Exists),
+            link(0, 10, 7, Outcome::Done),
+            link(0, 10, 8, Outcome::Exists),
             lookup(11, 7),
         ];
         assert_eq!(check(one.clone()), Verdict::Linearizable);
-        let both = vec![link(0, 10, 7, Answer::Done), link(0, 10, 8, Answer::Done)];
+        let both = vec![link(0, 10, 7, Outcome::Done), link(0, 10, 8, Outcome::Done)];
         assert!(matches!(check(both), Verdict::Violated(_)));
         let loser = [one, vec![lookup(13, 8)]].concat();
         assert!(matches!(check(loser), Verdict::Violated(_)));
         let open = vec![
-            link(0, 1, 7, Answer::Unknown),
-            link(2, 3, 8, Answer::Exists),
+            link(0, 1, 7, Outcome::Unknown),
+            link(2, 3, 8, Outcome::Exists),
             lookup(4, 7),
         ];
         assert_eq!(
             check(open),
             Verdict::Linearizable,
-            "what is unknown may have happened"
+            "an operation with an unknown outcome may have taken effect"
         );
     }
 
     #[test]
     fn names_follow_the_rules_of_directories() {
-        let put = |at, name, ino| operation(at, at + 1, Call::Put { name, ino }, Answer::Done);
-        let rename = |at, from, to, answer| {
+        let put = |at, name, ino| operation(at, at + 1, Call::Put { name, ino }, Outcome::Done);
+        let rename = |at, from, to, outcome| {
             operation(
                 at,
                 at + 1,
@@ -481,18 +482,18 @@ mod tests {
                     no_replace: false,
                     exchange: false,
                 },
-                answer,
+                outcome,
             )
         };
-        let lookup = |at, name, answer| operation(at, at + 1, Call::Lookup { name }, answer);
+        let lookup = |at, name, outcome| operation(at, at + 1, Call::Lookup { name }, outcome);
         let good = vec![
             put(0, 1, 7),
-            rename(2, 1, 2, Answer::Done),
-            lookup(4, 1, Answer::Missing),
-            lookup(6, 2, Answer::Found(7)),
+            rename(2, 1, 2, Outcome::Done),
+            lookup(4, 1, Outcome::Missing),
+            lookup(6, 2, Outcome::Found(7)),
         ];
         assert_eq!(check(good.clone()), Verdict::Linearizable);
-        let twice = [good, vec![rename(8, 2, 3, Answer::Missing)]].concat();
+        let twice = [good, vec![rename(8, 2, 3, Outcome::Missing)]].concat();
         assert!(matches!(check(twice), Verdict::Violated(_)));
     }
 }

@@ -26,6 +26,6 @@ pub mod rng;
 pub mod tools;
 pub mod wait;
 
-pub use background::Background;
+pub use background::DaemonMount;
 pub use cluster::{Builder, Cluster, Output};
 pub use mount::Mount;

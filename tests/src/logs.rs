@@ -2,12 +2,12 @@
 
 use std::{fs, path::Path};
 
-/// Said of a disk that needs seconds for a write, as those of busy machines do.
+/// Logged when a write takes seconds, which happens on busy machines.
 const SLOW_DISK: &str = "the disk has not answered";
 
 /// The log lines that a test expects.
 #[derive(Clone, Debug, Default)]
-pub struct Expectations {
+pub struct ExpectedLogs {
     /// Whether WARN lines are expected, because the test kills a process or fills a disk, for example.
     pub warnings: bool,
     /// ERROR and WARN lines that contain one of these texts are expected.
@@ -16,7 +16,7 @@ pub struct Expectations {
 
 /// The unexpected lines of `log`.
 #[must_use]
-pub fn unexpected(log: &Path, expected: &Expectations) -> Vec<String> {
+pub fn unexpected(log: &Path, expected: &ExpectedLogs) -> Vec<String> {
     let bytes = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     text.lines()
@@ -25,7 +25,7 @@ pub fn unexpected(log: &Path, expected: &Expectations) -> Vec<String> {
         .collect()
 }
 
-fn is_unexpected(line: &str, expected: &Expectations) -> bool {
+fn is_unexpected(line: &str, expected: &ExpectedLogs) -> bool {
     if line.contains("panicked at") || line.contains("RUST_BACKTRACE") {
         return true;
     }
@@ -55,8 +55,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_a_clean_run_must_not_say() {
-        let strict = Expectations::default();
+    fn detects_unexpected_lines() {
+        let strict = ExpectedLogs::default();
         assert!(is_unexpected(
             "2026-01-01T00:00:00Z  WARN dfs_meta: odd",
             &strict
@@ -77,7 +77,7 @@ mod tests {
             "2026-01-01T00:00:00Z ERROR dfs_meta: the disk has not answered for 2.4s",
             &strict
         ));
-        let faults = Expectations {
+        let faults = ExpectedLogs {
             warnings: true,
             lines: vec!["disk full".into()],
         };

@@ -18,7 +18,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts at `path` with `-o options`, which may be empty, and waits until the mount answers.
+    /// Mounts at `path` with `-o options`, which may be empty, and waits until the mount responds.
     ///
     /// # Errors
     /// The mount does not come up in time.
@@ -77,9 +77,9 @@ impl Mount {
         let process = &mut self.process;
         let path = &self.path;
         let mut ended = None;
-        wait::until("mount answers", || {
+        wait::until("mount responds", || {
             ended = process.ended();
-            ended.is_some() || (is_mounted(path) && answers(path))
+            ended.is_some() || (is_mounted(path) && responds(path))
         })?;
         match ended {
             Some(status) => bail!(
@@ -108,7 +108,7 @@ impl Mount {
     }
 
     /// Detaches the mount point after the process has died.
-    pub fn let_go(&self) {
+    pub fn detach(&self) {
         detach(&self.path);
     }
 
@@ -164,9 +164,9 @@ pub fn is_mounted(path: &Path) -> bool {
         .any(|line| line.split(' ').nth(4) == Some(&wanted))
 }
 
-/// Whether the mount answers a stat of its root. Uses a separate process, so that a hanging mount does not block the
-/// test.
-fn answers(path: &Path) -> bool {
+/// Whether the mount responds to a stat of its root. Uses a separate process, so that a hanging
+/// mount does not block the test.
+fn responds(path: &Path) -> bool {
     let mut stat = Command::new("timeout");
     stat.args(["2", "stat"])
         .arg(path)

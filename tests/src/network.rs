@@ -34,7 +34,7 @@ pub struct Network {
 
 /// Direction of a cut between a machine and others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     /// The machine can neither send nor receive.
     Both,
     /// The machine can receive but not send.
@@ -71,10 +71,10 @@ fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
         .context("a pipe")?
         .write_all(script.as_bytes())?;
     let output = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let output_text = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "ip (namespace {namespace:?}) fails; it needs root: {said}\n{script}"
+        "ip (namespace {namespace:?}) fails; it needs root: {output_text}\n{script}"
     );
     Ok(())
 }
@@ -250,9 +250,9 @@ impl Network {
     ///
     /// # Errors
     /// There is no such machine.
-    pub fn cut(&self, ways: &[(String, String)]) -> Result<()> {
+    pub fn cut(&self, cut_links: &[(String, String)]) -> Result<()> {
         for host in &self.hosts {
-            let lost: Vec<&str> = ways
+            let lost: Vec<&str> = cut_links
                 .iter()
                 .filter(|(from, _)| from == host)
                 .map(|(_, to)| to.as_str())
@@ -265,17 +265,17 @@ impl Network {
 
 /// The connections between `host` and each of `others` that a cut in this direction affects, as sender and receiver.
 #[must_use]
-pub fn ways(host: &str, others: &[&str], way: Way) -> Vec<(String, String)> {
-    let mut ways = Vec::new();
+pub fn cut_links(host: &str, others: &[&str], direction: Direction) -> Vec<(String, String)> {
+    let mut cut_links = Vec::new();
     for other in others.iter().filter(|other| **other != host) {
-        if way != Way::Inward {
-            ways.push((host.to_owned(), (*other).to_owned()));
+        if direction != Direction::Inward {
+            cut_links.push((host.to_owned(), (*other).to_owned()));
         }
-        if way != Way::Outward {
-            ways.push(((*other).to_owned(), host.to_owned()));
+        if direction != Direction::Outward {
+            cut_links.push(((*other).to_owned(), host.to_owned()));
         }
     }
-    ways
+    cut_links
 }
 
 /// Where the processes of a cluster run.
@@ -385,12 +385,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ways_are_those_that_are_cut() {
-        let ways = |way| ways("a", &["a", "b"], way);
+    fn cut_links_follow_direction() {
+        let cut_links = |direction| cut_links("a", &["a", "b"], direction);
         let out = ("a".to_owned(), "b".to_owned());
         let back = ("b".to_owned(), "a".to_owned());
-        assert_eq!(ways(Way::Outward), std::slice::from_ref(&out));
-        assert_eq!(ways(Way::Inward), std::slice::from_ref(&back));
-        assert_eq!(ways(Way::Both), [out, back]);
+        assert_eq!(cut_links(Direction::Outward), std::slice::from_ref(&out));
+        assert_eq!(cut_links(Direction::Inward), std::slice::from_ref(&back));
+        assert_eq!(cut_links(Direction::Both), [out, back]);
     }
 }

@@ -194,7 +194,7 @@ impl Process {
     /// # Errors
     /// The process is not running, or hangs. In the latter case it is killed.
     pub fn wait_exit(&mut self) -> Result<ExitStatus> {
-        self.exit_within(wait::PATIENCE)
+        self.exit_within(wait::TIMEOUT)
     }
 
     /// Waits until the process ends by itself.

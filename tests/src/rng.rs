@@ -17,7 +17,7 @@ impl Rng {
     /// A random number.
     #[expect(
         clippy::should_implement_trait,
-        reason = "it never ends, and an Option would be in the way"
+        reason = "the sequence is infinite, so an Option would only be in the way"
     )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);

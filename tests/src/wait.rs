@@ -9,11 +9,11 @@ use std::{
 use anyhow::{Result, bail};
 
 /// After this time, something that should happen is considered hanging. Even slow or busy machines stay far below it.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Changes made through one mount are announced to the others within a second. This limit is far longer, for slow
-/// machines, but shorter than the minute for which the kernel caches entries without an announcement. A longer wait
-/// would not detect a missing announcement.
+/// Changes made through one mount reach the others within a second. This limit is far longer, for
+/// slow machines, but shorter than the minute for which the kernel caches dentries. A longer wait
+/// would not detect a missing invalidation.
 pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a condition: short compared to the waits, but long compared to the cost of a check.
@@ -24,15 +24,15 @@ const STEP: Duration = Duration::from_millis(20);
 /// # Errors
 /// The condition does not hold in time. The error names `what`.
 pub fn until(what: &str, condition: impl FnMut() -> bool) -> Result<()> {
-    within(what, PATIENCE, condition)
+    within(what, TIMEOUT, condition)
 }
 
-/// Waits until `question` returns an answer, and returns it.
+/// Waits until `poll` returns a value, and returns it.
 ///
 /// # Errors
-/// There is no answer in time. The error names `what`.
-pub fn until_some<T>(what: &str, question: impl FnMut() -> Option<T>) -> Result<T> {
-    some_within(what, PATIENCE, question)
+/// There is no value in time. The error names `what`.
+pub fn until_some<T>(what: &str, poll: impl FnMut() -> Option<T>) -> Result<T> {
+    some_within(what, TIMEOUT, poll)
 }
 
 /// As [`until`], with a different limit. For tests in which a late result counts as a failure, or in which the
@@ -44,20 +44,20 @@ pub fn within(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) 
     some_within(what, limit, || condition().then_some(()))
 }
 
-/// As [`until_some`], with a different limit. For tests in which a late answer counts as a failure, or in which no
-/// answer is expected.
+/// As [`until_some`], with a different limit. For tests in which a late value counts as a failure,
+/// or in which no value is expected.
 ///
 /// # Errors
-/// There is no answer within `limit`. The error names `what`.
+/// There is no value within `limit`. The error names `what`.
 pub fn some_within<T>(
     what: &str,
     limit: Duration,
-    mut question: impl FnMut() -> Option<T>,
+    mut poll: impl FnMut() -> Option<T>,
 ) -> Result<T> {
     let end = Instant::now() + limit;
     loop {
-        if let Some(answer) = question() {
-            return Ok(answer);
+        if let Some(value) = poll() {
+            return Ok(value);
         }
         if Instant::now() >= end {
             bail!("{what}: not within {limit:?}");

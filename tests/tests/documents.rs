@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
-use dfs_common::crash::Point;
+use dfs_common::failpoint::Failpoint;
 use dfs_tests::bins;
 
 // mount.dfs is a program without a library. All its options are in one file.
@@ -302,7 +302,7 @@ fn the_crash_table_names_every_crash_point_and_a_test_for_each() -> Result<()> {
         .context("the table")?;
     let (table, _) = rest.split_once("\n\n").context("the end of the table")?;
     let tests = cluster_tests()?;
-    let known: BTreeSet<&str> = Point::ALL.iter().map(|point| point.name()).collect();
+    let known: BTreeSet<&str> = Failpoint::ALL.iter().map(|point| point.name()).collect();
     let mut named = BTreeSet::new();
     for row in table.lines().skip(1) {
         let cells: Vec<&str> = row.trim_matches('|').split(" | ").collect();
@@ -352,9 +352,9 @@ fn every_crash_point_is_passed_by_the_code_and_by_a_test() -> Result<()> {
         "dfsctl/src",
     ])?;
     let tests = read(&["tests/tests/cluster"])?;
-    for point in Point::ALL {
+    for point in Failpoint::ALL {
         ensure!(
-            code.contains(&format!("Point::{point:?}")),
+            code.contains(&format!("Failpoint::{point:?}")),
             "{point:?} is nowhere in the code"
         );
         let name = point.name();
@@ -386,7 +386,7 @@ fn check_mount(source: &str, place: &str, options: &str) -> Result<mount_config:
 }
 
 #[test]
-fn the_examples_of_mounts_are_understood() -> Result<()> {
+fn mount_examples_parse() -> Result<()> {
     let example = |name: &str| fs::read_to_string(document("operations/examples").join(name));
     let fstab = example("fstab")?;
     let lines: Vec<_> = fstab

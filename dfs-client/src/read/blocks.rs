@@ -1,4 +1,4 @@
-//! Random reads: fetches verified 64 KiB blocks and caches some of them.
+//! Random reads: fetches verified 64 KiB blocks through a small cache.
 
 use std::{num::NonZeroUsize, sync::Arc};
 
@@ -7,13 +7,13 @@ use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::{SMALL_BYTES, fetch::fetch, pieces::Pieces};
-use crate::{Error, dfs::Shared};
+use super::{SMALL_BYTES, fetch::fetch, buffer_chain::BufferChain};
+use crate::{Error, client::ClientInner};
 
-/// Longer ranges are not cached, since they would displace everything else.
+/// Longer ranges bypass the cache, because they would evict everything else.
 const KEEP_BLOCKS_MAX: usize = 8;
 
-/// Blocks of all files; the least recently used ones are dropped first.
+/// LRU cache of blocks, shared by all files.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     blocks: Mutex<LruCache<(ChunkId, u32), Bytes>>,
@@ -34,8 +34,9 @@ impl BlockCache {
         self.blocks.lock().get(&(id, block)).cloned()
     }
 
-    /// Caches copies of the blocks: a piece from the socket may keep a much larger buffer alive.
-    fn put(&self, id: ChunkId, first: usize, pieces: &Pieces) {
+    /// Caches the blocks. They are copied, because a slice of a socket buffer may keep a much
+    /// larger allocation alive.
+    fn put(&self, id: ChunkId, first: usize, pieces: &BufferChain) {
         let count = pieces.len().div_ceil(BLOCK_BYTES);
         for i in 0..count {
             let mut block = BytesMut::with_capacity(BLOCK_BYTES);
@@ -54,12 +55,12 @@ impl BlockCache {
     }
 }
 
-/// Returns `len` verified bytes of a chunk from `at`. The whole range must lie within the chunk.
+/// Returns `len` verified bytes of a chunk from offset `at`. The range must lie within the chunk.
 ///
 /// # Errors
-/// No replica has sent good bytes within the deadline.
+/// No replica returned valid data before the deadline.
 pub(crate) async fn fetch_blocks(
-    shared: &Arc<Shared>,
+    shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
     index: u64,
     at: usize,
@@ -67,7 +68,7 @@ pub(crate) async fn fetch_blocks(
 ) -> Result<Vec<Bytes>, Error> {
     let chunk_len = chunk.length as usize;
     let mut first = at / BLOCK_BYTES;
-    let mut behind = (at + len).div_ceil(BLOCK_BYTES);
+    let mut end_block = (at + len).div_ceil(BLOCK_BYTES);
     let mut out = Vec::new();
     // Cached blocks at the start and at the end of the range need not be fetched.
     let slice = |block: &Bytes, number: usize, out: &mut Vec<Bytes>| {
@@ -75,24 +76,24 @@ pub(crate) async fn fetch_blocks(
         let end = (at + len - number * BLOCK_BYTES).min(block.len());
         out.push(block.slice(start..end));
     };
-    while first < behind
+    while first < end_block
         && let Some(block) = shared.blocks.get(chunk.id, first)
     {
         slice(&block, first, &mut out);
         first += 1;
     }
     let mut tail = Vec::new();
-    while first < behind
-        && let Some(block) = shared.blocks.get(chunk.id, behind - 1)
+    while first < end_block
+        && let Some(block) = shared.blocks.get(chunk.id, end_block - 1)
     {
-        behind -= 1;
-        tail.push((behind, block));
+        end_block -= 1;
+        tail.push((end_block, block));
     }
-    if first < behind {
-        // A small chunk is fetched whole: one call, checked by SHA-256.
+    if first < end_block {
+        // A small chunk is fetched whole, in one RPC, and verified by SHA-256.
         let (from, to) = match chunk_len <= SMALL_BYTES {
             true => (0, chunk_len),
-            false => (first * BLOCK_BYTES, (behind * BLOCK_BYTES).min(chunk_len)),
+            false => (first * BLOCK_BYTES, (end_block * BLOCK_BYTES).min(chunk_len)),
         };
         let _grant = shared.budget.read((to - from) as u64);
         let pieces = fetch(shared, chunk, index, from, to - from).await?;
@@ -100,7 +101,7 @@ pub(crate) async fn fetch_blocks(
             shared.blocks.put(chunk.id, from / BLOCK_BYTES, &pieces);
         }
         let start = at.max(first * BLOCK_BYTES);
-        let end = (at + len).min(behind * BLOCK_BYTES);
+        let end = (at + len).min(end_block * BLOCK_BYTES);
         pieces.slice(start - from, end - start, &mut out);
     }
     for (number, block) in tail.iter().rev() {
@@ -109,12 +110,12 @@ pub(crate) async fn fetch_blocks(
     Ok(out)
 }
 
-/// All bytes of a chunk, verified by SHA-256.
+/// Returns a whole verified chunk.
 ///
 /// # Errors
-/// As [`fetch_blocks`].
+/// Same as [`fetch_blocks`].
 pub(crate) async fn fetch_whole(
-    shared: &Arc<Shared>,
+    shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
     index: u64,
 ) -> Result<Vec<Bytes>, Error> {

@@ -1,10 +1,10 @@
-//! Fetches verified bytes of one chunk from any of its replicas.
+//! Fetches verified data of one chunk from any of its replicas.
 //!
 //! ```text
-//!   best replica ──late──► also ask the next one (hedge) ──► the first verified answer wins
-//!        │ failed ──► ask the next one at once
-//!        │ corrupt, missing ──► report it, do not ask it again, ask the next one at once
-//!   none left ──► ask the metadata for replicas ──► ask new ones at once, unreachable ones until the deadline
+//!   best replica ──slow──► hedge to the next one ──► the first verified response wins
+//!        │ failed ──► try the next one immediately
+//!        │ corrupt, missing ──► report it, exclude it, try the next one immediately
+//!   none left ──► refresh locations ──► try new replicas now, unreachable ones until the deadline
 //! ```
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -12,83 +12,85 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
-    backoff::{Backoff, Policy},
+    backoff::{Backoff, BackoffPolicy},
     checksum::{self, BlockVerifier},
 };
 use dfs_proto::{convert, status::RpcError, v1};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{latency::HEDGE_MAX, locations::locate, pieces::Pieces};
-use crate::{Error, chunk, cluster::metadata, dfs::Shared, error::Attempt, nodes::Node};
+use super::{hedge::HEDGE_MAX, locations::locate, buffer_chain::BufferChain};
+use crate::{Error, chunk, meta_client::metadata, client::ClientInner, error::Attempt, storage_pool::StorageNode};
 
-/// Longest pause between two rounds over all replicas: short enough to notice soon that a node has returned.
+/// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A corrupt copy that is still read after this time is reported again: its replacement may be corrupt too, or the
-/// leader died before it recorded the first report.
+/// A replica that is still corrupt after this time is reported again: its replacement may be
+/// corrupt too, or the leader may have failed before recording the first report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// State of fetching one part.
-struct Fetch<'a> {
-    shared: &'a Arc<Shared>,
+struct ChunkFetch<'a> {
+    shared: &'a Arc<ClientInner>,
     cluster_id: ClusterId,
     chunk: &'a ChunkRef,
     index: u64,
     offset: usize,
     len: usize,
     replicas: Vec<NodeId>,
-    /// Replicas whose copy is corrupt or missing.
+    /// Nodes whose replica is corrupt or missing.
     bad: Vec<NodeId>,
-    /// Nodes that have not answered yet.
-    silent: Vec<Asked>,
+    /// Requests that are awaiting a response.
+    pending: Vec<PendingRead>,
     tried: Vec<Attempt>,
 }
 
-/// A node that has not answered yet.
-struct Asked {
-    node: Arc<Node>,
+/// A read request that is awaiting a response.
+struct PendingRead {
+    node: Arc<StorageNode>,
     since: Instant,
-    /// Bytes carried by its connections when this number last changed between two checks, and the time of that check.
-    moved: (u64, Instant),
+    /// The node's traffic counter when it was last seen to change, and the time of that
+    /// observation.
+    last_traffic: (u64, Instant),
 }
 
-impl Asked {
-    fn now(node: Arc<Node>) -> Self {
+impl PendingRead {
+    fn now(node: Arc<StorageNode>) -> Self {
         let now = Instant::now();
         Self {
             since: now,
-            moved: (node.traffic.bytes(), now),
+            last_traffic: (node.traffic.bytes(), now),
             node,
         }
     }
 
-    /// How long its connections have carried nothing, by the checks so far.
-    fn still_for(&mut self) -> Duration {
+    /// Returns how long the node's connections have been observed to be idle.
+    fn idle_time(&mut self) -> Duration {
         let bytes = self.node.traffic.bytes();
-        if bytes != self.moved.0 {
-            self.moved = (bytes, Instant::now());
+        if bytes != self.last_traffic.0 {
+            self.last_traffic = (bytes, Instant::now());
         }
-        self.moved.1.elapsed()
+        self.last_traffic.1.elapsed()
     }
 }
 
-/// Fetches `len` bytes of `chunk` from `offset`. Both ends must lie on block borders or at the end of the chunk. A
-/// whole chunk is verified by SHA-256 if the processor has instructions for it, everything else by the CRCs of the
-/// blocks.
+/// Fetches `len` bytes of `chunk` from `offset`. The range must be block-aligned or end at the end
+/// of the chunk. A whole chunk is verified by SHA-256 if the CPU has SHA instructions; anything
+/// else by block CRCs.
 ///
 /// # Errors
-/// Every copy is corrupt or missing (`Io`), or no replica was reachable within the deadline (`Unavailable`).
+/// `Io` if every replica is corrupt or missing, or `Unavailable` if no replica was reachable before
+/// the deadline.
 pub(crate) async fn fetch(
-    shared: &Arc<Shared>,
+    shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
     index: u64,
     offset: usize,
     len: usize,
-) -> Result<Pieces, Error> {
-    let mut patience = shared.nodes.patience(shared.options.deadline);
-    let (cluster_id, _) = shared.known().await?;
+) -> Result<BufferChain, Error> {
+    let mut stall_timeout = shared.storage.stall_timeout(shared.options.deadline);
+    let (cluster_id, _) = shared.cluster_info().await?;
     let replicas = shared.locations.of(chunk).to_vec();
-    let mut fetch = Fetch {
+    let mut fetch = ChunkFetch {
         shared,
         cluster_id,
         chunk,
@@ -97,79 +99,79 @@ pub(crate) async fn fetch(
         len,
         replicas,
         bad: Vec::new(),
-        silent: Vec::new(),
+        pending: Vec::new(),
         tried: Vec::new(),
     };
-    // Nodes that were switched off after their chunks had moved fail one after the other, which takes seconds for each
-    // chunk.
+    // The nodes may have been drained and shut down. Timing out on each in turn would cost seconds
+    // per chunk, so refresh the locations first.
     let is_avoided = |id: &NodeId| {
         shared
-            .nodes
+            .storage
             .get(*id)
-            .is_none_or(|node| node.failed_lately())
+            .is_none_or(|node| node.failed_recently())
     };
     if fetch.replicas.iter().all(is_avoided) {
-        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await; // the old ones are asked in any case
+        let _ = tokio::time::timeout(HEDGE_MAX, fetch.refresh()).await; // On timeout, use the old locations.
     }
-    let pause = Policy {
+    let pause = BackoffPolicy {
         initial: shared.options.retry.initial,
         max: ROUND_PAUSE_MAX.min(shared.options.retry.max),
     };
     let mut backoff = Backoff::new(pause);
     loop {
-        match patience.wait(fetch.round()).await {
+        match stall_timeout.wait(fetch.round()).await {
             Ok(Some(pieces)) => return Ok(pieces),
             Ok(None) => {}
             Err(_) => {
-                return Err(fetch.give_up(ErrorCode::Unavailable, "no replica answered in time"));
+                return Err(fetch.into_error(ErrorCode::Unavailable, "no replica answered in time"));
             }
         }
         let known = fetch.replicas.len();
-        let refreshed = patience.wait(fetch.refresh()).await.unwrap_or(false);
+        let refreshed = stall_timeout.wait(fetch.refresh()).await.unwrap_or(false);
         let left = fetch.replicas.iter().any(|node| !fetch.bad.contains(node));
         if refreshed && !left {
-            return Err(fetch.give_up(ErrorCode::Io, "no good copy is left"));
+            return Err(fetch.into_error(ErrorCode::Io, "no good copy is left"));
         }
         if fetch.replicas.len() > known {
-            // The chunk has moved. Its new nodes need no time to recover.
+            // The chunk has moved, so try its new nodes without backoff.
             continue;
         }
         let delay = backoff.next_delay(&mut rand::rng());
-        if delay >= patience.left() || shared.cluster.stop.is_cancelled() {
-            return Err(fetch.give_up(ErrorCode::Unavailable, "no replica could be reached"));
+        if delay >= stall_timeout.remaining() || shared.meta.stop.is_cancelled() {
+            return Err(fetch.into_error(ErrorCode::Unavailable, "no replica could be reached"));
         }
-        let _ = patience.wait(tokio::time::sleep(delay)).await; // if the time is up, the next round fails
+        let _ = stall_timeout.wait(tokio::time::sleep(delay)).await; // On timeout, the next round fails.
     }
 }
 
-impl Fetch<'_> {
-    /// Asks the replicas, the best one first, until one of them sends good bytes.
-    async fn round(&mut self) -> Option<Pieces> {
+impl ChunkFetch<'_> {
+    /// Tries the replicas, best first, until one returns valid data.
+    async fn round(&mut self) -> Option<BufferChain> {
         let mut queue = self.candidates();
         let mut running = FuturesUnordered::new();
         let latencies = &self.shared.latencies;
         let hedge_after = latencies.hedge_after(self.len);
         let first = queue.pop_front()?;
-        self.silent = vec![Asked::now(first.clone())];
+        self.pending = vec![PendingRead::now(first.clone())];
         running.push(self.attempt(first));
         loop {
-            let look = Instant::now();
-            let carried = self.shared.nodes.traffic.bytes();
+            let checked_at = Instant::now();
+            let carried = self.shared.storage.traffic.bytes();
             tokio::select! {
                 Some((node, outcome)) = running.next() => {
-                    self.silent.retain(|other| other.node.id != node.id);
+                    self.pending.retain(|other| other.node.id != node.id);
                     match outcome {
                         Ok((pieces, took)) => {
-                            self.shared.latencies.note(self.len, took);
-                            // Notes the slower nodes, or they would be asked first again.
-                            self.silent.iter().for_each(|slow| slow.node.overtaken(slow.since.elapsed()));
+                            self.shared.latencies.record(self.len, took);
+                            // Penalize the slower nodes, or they would be tried first again.
+                            self.pending.iter().for_each(|slow| slow.node.record_hedge_loss(slow.since.elapsed()));
                             return Some(pieces);
                         }
                         Err(error) => self.failed(&node, &error),
                     }
                     match queue.pop_front() {
                         Some(next) => {
-                            self.silent.push(Asked::now(next.clone()));
+                            self.pending.push(PendingRead::now(next.clone()));
                             running.push(self.attempt(next));
                         }
                         None if running.is_empty() => return None,
@@ -177,12 +179,12 @@ impl Fetch<'_> {
                     }
                 }
                 () = tokio::time::sleep(hedge_after), if !queue.is_empty() => {
-                    let is_busy = self.shared.nodes.traffic.was_busy(carried, look.elapsed());
-                    if !(is_busy && self.is_in_line())
+                    let is_busy = self.shared.storage.traffic.was_busy(carried, checked_at.elapsed());
+                    if !(is_busy && self.may_be_queued())
                         && latencies.may_hedge()
                         && let Some(next) = queue.pop_front()
                     {
-                        self.silent.push(Asked::now(next.clone()));
+                        self.pending.push(PendingRead::now(next.clone()));
                         running.push(self.attempt(next));
                     }
                 }
@@ -190,27 +192,28 @@ impl Fetch<'_> {
         }
     }
 
-    /// Whether the node that was asked last may be late only because a slow link transfers other chunks first.
-    fn is_in_line(&mut self) -> bool {
+    /// Returns whether the latest request may merely be queued behind other transfers on a slow
+    /// link.
+    fn may_be_queued(&mut self) -> bool {
         let late = self
             .shared
             .latencies
             .hedge_when_busy_after(self.len)
             .unwrap_or(HEDGE_MAX * 4);
-        let Some(last) = self.silent.last_mut() else {
+        let Some(last) = self.pending.last_mut() else {
             return false;
         };
-        last.still_for() < HEDGE_MAX && last.since.elapsed() < late
+        last.idle_time() < HEDGE_MAX && last.since.elapsed() < late
     }
 
-    fn candidates(&self) -> VecDeque<Arc<Node>> {
+    fn candidates(&self) -> VecDeque<Arc<StorageNode>> {
         let nodes = self.replicas.iter().filter(|id| !self.bad.contains(id));
-        let mut nodes: Vec<_> = nodes.filter_map(|id| self.shared.nodes.get(*id)).collect();
-        nodes.sort_by_cached_key(|node| self.shared.nodes.score(node));
+        let mut nodes: Vec<_> = nodes.filter_map(|id| self.shared.storage.get(*id)).collect();
+        nodes.sort_by_cached_key(|node| self.shared.storage.score(node));
         nodes.into()
     }
 
-    fn failed(&mut self, node: &Arc<Node>, error: &RpcError) {
+    fn failed(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
         Error::note(&mut self.tried, &node.address(), error);
         match error.code {
             ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
@@ -218,13 +221,13 @@ impl Fetch<'_> {
                 report(self.shared, self.chunk, node.id, error);
             }
             _ => {
-                self.shared.nodes.failed(node.id);
-                tracing::debug!(node = %node.id, %error, chunk = self.index, "a replica could not be read");
+                self.shared.storage.record_failure(node.id);
+                tracing::debug!(node = %node.id, %error, chunk = self.index, "cannot read a replica");
             }
         }
     }
 
-    /// Asks the metadata for the current replicas. Returns whether it answered.
+    /// Refreshes the replica locations. Returns whether the leader responded.
     async fn refresh(&mut self) -> bool {
         let found = match locate(self.shared, self.chunk.id).await {
             Ok(found) => found,
@@ -237,7 +240,7 @@ impl Fetch<'_> {
                 return false;
             }
         };
-        // The metadata may not know all replicas of an unpublished chunk, so the known ones stay in the list.
+        // The metadata may not list every replica of an uncommitted chunk, so keep the known ones.
         for node in found.into_iter().chain(self.chunk.replicas.iter().copied()) {
             if !self.replicas.contains(&node) {
                 self.replicas.push(node);
@@ -246,10 +249,10 @@ impl Fetch<'_> {
         true
     }
 
-    fn give_up(mut self, code: ErrorCode, why: &str) -> Error {
-        self.silent
+    fn into_error(mut self, code: ErrorCode, why: &str) -> Error {
+        self.pending
             .iter()
-            .for_each(|silent| Error::note(&mut self.tried, &silent.node.address(), "no answer"));
+            .for_each(|pending| Error::note(&mut self.tried, &pending.node.address(), "no answer"));
         let message = format!("reading chunk {} ({}): {why}", self.index, self.chunk.id);
         Error {
             code,
@@ -260,55 +263,56 @@ impl Fetch<'_> {
     }
 }
 
-/// The future of an attempt does not borrow the fetch, so that the lists can change while it runs.
-impl<'a> Fetch<'a> {
+/// The future of an attempt does not borrow `self`, so that the replica lists can change while it
+/// runs.
+impl<'a> ChunkFetch<'a> {
     fn attempt(
         &self,
-        node: Arc<Node>,
-    ) -> impl Future<Output = (Arc<Node>, Result<(Pieces, Duration), RpcError>)> + use<'a> {
+        node: Arc<StorageNode>,
+    ) -> impl Future<Output = (Arc<StorageNode>, Result<(BufferChain, Duration), RpcError>)> + use<'a> {
         let shared = self.shared;
         let chunk = self.chunk;
         let cluster_id = self.cluster_id;
         let offset = self.offset;
         let len = self.len;
         async move {
-            let outcome = one(shared, chunk, cluster_id, &node, offset, len).await;
+            let outcome = read_replica(shared, chunk, cluster_id, &node, offset, len).await;
             (node, outcome)
         }
     }
 }
 
-async fn one(
-    shared: &Arc<Shared>,
+async fn read_replica(
+    shared: &Arc<ClientInner>,
     chunk: &ChunkRef,
     cluster_id: ClusterId,
-    node: &Arc<Node>,
+    node: &Arc<StorageNode>,
     offset: usize,
     len: usize,
-) -> Result<(Pieces, Duration), RpcError> {
+) -> Result<(BufferChain, Duration), RpcError> {
     let range = (
         u32::try_from(offset).expect("within a chunk"),
         u32::try_from(len).expect("within a chunk"),
     );
     let timeout = shared.options.rpc_timeout;
-    let (got, took) = chunk::get(&shared.nodes, node, cluster_id, chunk.id, range, timeout).await?;
-    let corrupt = |what: String| RpcError::new(ErrorCode::Corrupt, what);
-    if got.header.chunk_length != chunk.length || *got.header.sha256 != chunk.sha256 {
+    let (data, took) = chunk::get(&shared.storage, node, cluster_id, chunk.id, range, timeout).await?;
+    let corrupt = |operation: String| RpcError::new(ErrorCode::Corrupt, operation);
+    if data.header.chunk_length != chunk.length || *data.header.sha256 != chunk.sha256 {
         return Err(corrupt(format!(
-            "the node holds {} other bytes under this id",
-            got.header.chunk_length
+            "the node has different content ({} bytes) under this chunk id",
+            data.header.chunk_length
         )));
     }
-    let pieces = Pieces::new(got.pieces);
-    // The header contains the right SHA-256, so its block checksums belong to the right chunk too.
+    let pieces = BufferChain::new(data.pieces);
+    // The header has the expected SHA-256, so its block CRCs belong to the right chunk.
     if offset == 0 && len == chunk.length as usize && checksum::sha256_is_fast() {
         if shared.hashing.sha256(pieces.as_slice()).await != chunk.sha256 {
             return Err(corrupt(
-                "the bytes do not match the SHA-256 of the chunk".into(),
+                "the data does not match the chunk's SHA-256".into(),
             ));
         }
     } else {
-        check_blocks(got.header.block_crc32c, pieces.as_slice())
+        check_blocks(data.header.block_crc32c, pieces.as_slice())
             .map_err(|error| corrupt(error.to_string()))?;
     }
     Ok((pieces, took))
@@ -320,8 +324,8 @@ fn check_blocks(crcs: Vec<u32>, pieces: &[Bytes]) -> Result<(), checksum::BlockM
     verifier.finish()
 }
 
-/// Reports a corrupt or missing copy to the metadata, unless that was done recently.
-fn report(shared: &Arc<Shared>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
+/// Reports a corrupt or missing replica to the leader, unless it was reported recently.
+fn report(shared: &Arc<ClientInner>, chunk: &ChunkRef, node: NodeId, error: &RpcError) {
     let key = (chunk.id, node.0);
     let mut reported = shared.reported.lock();
     if reported
@@ -334,17 +338,17 @@ fn report(shared: &Arc<Shared>, chunk: &ChunkRef, node: NodeId, error: &RpcError
     drop(reported);
     let shared = shared.clone();
     let error = error.clone();
-    shared.cluster.tasks.clone().spawn(async move {
+    shared.meta.tasks.clone().spawn(async move {
         if let Err(error) = report_now(&shared, key.0, node, error).await {
             // A later read may report it again.
-            tracing::debug!(%error, "not reported");
+            tracing::debug!(%error, "cannot report a bad replica");
             shared.reported.lock().pop(&key);
         }
     });
 }
 
 async fn report_now(
-    shared: &Arc<Shared>,
+    shared: &Arc<ClientInner>,
     chunk: ChunkId,
     node: NodeId,
     error: RpcError,
@@ -354,14 +358,14 @@ async fn report_now(
         tracing::debug!(%chunk, %node, "the chunk has moved to other nodes");
         return Ok(());
     }
-    tracing::warn!(%chunk, %node, %error, "found a bad copy; reading another one");
+    tracing::warn!(%chunk, %node, %error, "found a bad replica; reading another one");
     let request = v1::ReportCorruptionRequest {
         chunk_id: convert::id_bytes(chunk.as_bytes()),
         node_id: node.0,
         reason: error.message,
         missing,
     };
-    let what = || "reporting a bad copy".to_owned();
+    let operation = || "report a bad replica".to_owned();
     let report = |c, q| async move { metadata(c).report_corruption(q).await };
-    shared.cluster.call(&what, request, report).await.map(drop)
+    shared.meta.call(&operation, request, report).await.map(drop)
 }

@@ -1,7 +1,7 @@
-//! Where chunks are now.
+//! Cache of the current locations of chunks that have moved.
 //!
-//! The layout of a version names the nodes at the time when it was opened. While it stays open, its chunks may move to
-//! others, because nodes are drained or the cluster is rebalanced.
+//! A layout lists the replicas at the time the file was opened. Drain and rebalance may move them
+//! while the file stays open.
 
 use std::{num::NonZeroUsize, sync::Arc};
 
@@ -13,28 +13,28 @@ use dfs_proto::{convert, v1};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::{Error, cluster::metadata, dfs::Shared};
+use crate::{Error, meta_client::metadata, client::ClientInner};
 
-/// Chunks whose new nodes are remembered: 64 GiB with chunks of 4 MiB. They take 2 MB of memory.
+/// Cache capacity in chunks. Covers 64 GiB of 4 MiB chunks in 2 MB of memory.
 const MOVED_MAX: NonZeroUsize = NonZeroUsize::new(16 << 10).expect("not zero");
 
-/// The latest answers of the metadata about chunks that were not where their layout says.
+/// Latest known replicas of chunks that were not found where their layout says.
 #[derive(Debug)]
-pub(crate) struct Locations(Mutex<LruCache<ChunkId, Replicas>>);
+pub(crate) struct LocationCache(Mutex<LruCache<ChunkId, Replicas>>);
 
-impl Locations {
+impl LocationCache {
     pub(crate) fn new() -> Self {
         Self(Mutex::new(LruCache::new(MOVED_MAX)))
     }
 
-    /// The nodes that hold `chunk`, as far as this client knows.
+    /// Returns the latest known replicas of `chunk`.
     pub(super) fn of(&self, chunk: &ChunkRef) -> Replicas {
         let mut moved = self.0.lock();
         moved.get(&chunk.id).unwrap_or(&chunk.replicas).clone()
     }
 
-    /// Corrects what is remembered: `layout` comes from the metadata just now.
-    pub(crate) fn correct(&self, Layout::Replicated { chunks, .. }: &Layout) {
+    /// Updates cached entries from a freshly fetched layout.
+    pub(crate) fn update_from(&self, Layout::Replicated { chunks, .. }: &Layout) {
         let mut moved = self.0.lock();
         if moved.is_empty() {
             return;
@@ -47,25 +47,25 @@ impl Locations {
     }
 }
 
-/// Asks the metadata for the nodes that hold a chunk, and remembers them for later fetches.
+/// Fetches the replica locations of a chunk from the leader and caches them.
 ///
 /// # Errors
-/// `NotFound` if the chunk was deleted; no answer within the deadline.
-pub(super) async fn locate(shared: &Arc<Shared>, chunk: ChunkId) -> Result<Replicas, Error> {
+/// `NotFound` if the chunk has been deleted, or the deadline expired.
+pub(super) async fn locate(shared: &Arc<ClientInner>, chunk: ChunkId) -> Result<Replicas, Error> {
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: vec![convert::id_bytes(chunk.as_bytes())],
     };
-    let what = || format!("finding chunk {chunk}");
+    let operation = || format!("locate chunk {chunk}");
     let locate = |c, q| async move { metadata(c).get_chunk_locations(q).await };
-    let answer = shared.cluster.call(&what, request, locate).await?;
-    shared.nodes.learn(
-        answer
+    let response = shared.meta.call(&operation, request, locate).await?;
+    shared.storage.update_nodes(
+        response
             .nodes
             .into_iter()
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,
     );
-    let found = answer
+    let found = response
         .chunks
         .iter()
         .find(|found| *found.chunk_id == *chunk.as_bytes());
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_layout_replaces_what_is_remembered() {
+    fn newer_layout_updates_cached_locations() {
         let [old, moved, newest] = [1, 2, 3].map(|node| ChunkRef {
             id: ChunkId([7; 32]),
             length: 1,
@@ -101,16 +101,16 @@ mod tests {
                 chunks,
             }
         };
-        let locations = Locations::new();
-        locations.correct(&layout(&newest));
+        let locations = LocationCache::new();
+        locations.update_from(&layout(&newest));
         assert_eq!(
             locations.of(&old),
             old.replicas,
-            "only what has moved is remembered"
+            "only moved chunks are cached"
         );
         locations.0.lock().put(old.id, moved.replicas.clone());
         assert_eq!(locations.of(&old), moved.replicas);
-        locations.correct(&layout(&newest));
+        locations.update_from(&layout(&newest));
         assert_eq!(locations.of(&old), newest.replicas);
     }
 }

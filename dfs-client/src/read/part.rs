@@ -1,4 +1,4 @@
-//! A part of a file that is being fetched, or was fetched.
+//! A byte range of a file that is being fetched or has been fetched.
 
 use std::{
     ops::Range,
@@ -13,55 +13,56 @@ use tokio::{
     time::Instant,
 };
 
-use super::{fetch::fetch, pieces::Pieces};
+use super::{fetch::fetch, buffer_chain::BufferChain};
 use crate::{
     Error,
     budget::Grant,
-    dfs::{Shared, zeros},
+    client::{ClientInner, zeros},
 };
 
-/// The bytes `range` of the file. Dropping the last reference stops the fetch and frees the memory.
+/// A fetch of the file's bytes in `range`. Dropping the last reference cancels the fetch and frees
+/// its memory.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct FilePart {
     pub(crate) range: Range<u64>,
-    begun: Instant,
-    cell: Arc<Cell>,
+    started: Instant,
+    cell: Arc<FetchResult>,
     task: Option<AbortHandle>,
     _grant: Option<Grant>,
 }
 
 #[derive(Debug, Default)]
-struct Cell {
-    outcome: OnceLock<Result<Pieces, Error>>,
+struct FetchResult {
+    outcome: OnceLock<Result<BufferChain, Error>>,
     done: Notify,
 }
 
-/// The stored bytes of a part.
-pub(crate) struct Source {
+/// The chunk range that backs a part.
+pub(crate) struct PartSource {
     pub(crate) chunk: ChunkRef,
     pub(crate) index: u64,
-    /// First byte within the chunk.
+    /// Offset within the chunk.
     pub(crate) at: usize,
     /// Number of stored bytes; the rest of the part reads as zeros.
     pub(crate) len: usize,
 }
 
-impl Part {
-    /// Starts the fetch. With `turns` it first waits for one of these permits.
+impl FilePart {
+    /// Starts the fetch, after acquiring a permit from the semaphore if one is given.
     pub(crate) fn start(
-        shared: &Arc<Shared>,
+        shared: &Arc<ClientInner>,
         range: Range<u64>,
-        source: Source,
+        source: PartSource,
         grant: Option<Grant>,
-        turns: Option<Arc<Semaphore>>,
+        permits: Option<Arc<Semaphore>>,
     ) -> Arc<Self> {
-        let begun = Instant::now();
-        let cell = Arc::new(Cell::default());
+        let started = Instant::now();
+        let cell = Arc::new(FetchResult::default());
         if source.len == 0 {
-            cell.outcome.get_or_init(|| Ok(Pieces::default()));
+            cell.outcome.get_or_init(|| Ok(BufferChain::default()));
             return Arc::new(Self {
                 range,
-                begun,
+                started,
                 cell,
                 task: None,
                 _grant: grant,
@@ -69,9 +70,9 @@ impl Part {
         }
         let work_shared = shared.clone();
         let work_cell = cell.clone();
-        let task = shared.cluster.tasks.spawn(async move {
-            let _turn = match turns {
-                Some(turns) => turns.acquire_owned().await.ok(),
+        let task = shared.meta.tasks.spawn(async move {
+            let _permit = match permits {
+                Some(permits) => permits.acquire_owned().await.ok(),
                 None => None,
             };
             let outcome = fetch(
@@ -87,16 +88,17 @@ impl Part {
         });
         Arc::new(Self {
             range,
-            begun,
+            started,
             cell,
             task: Some(task.abort_handle()),
             _grant: grant,
         })
     }
 
-    /// Whether the fetch began before `moment`, so that it times out before a read that began then.
-    pub(crate) fn was_begun_before(&self, moment: Instant) -> bool {
-        self.begun < moment
+    /// Returns whether the fetch started before `moment`, and so times out earlier than a read that
+    /// started then.
+    pub(crate) fn started_before(&self, moment: Instant) -> bool {
+        self.started < moment
     }
 
     /// Whether the fetch has finished.
@@ -132,7 +134,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for FilePart {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
             task.abort();

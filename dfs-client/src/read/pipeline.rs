@@ -1,7 +1,7 @@
-//! The fetched parts of one open file, and those that are being fetched.
+//! The read-ahead pipeline of one open file: its fetched and in-flight parts.
 //!
-//! Invariant: parts do not overlap. Each lies within one chunk, and starts and ends on a block border or at the end of
-//! the chunk.
+//! Invariant: parts do not overlap. Each lies within one chunk, and is block-aligned or ends at the
+//! end of the chunk.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -14,40 +14,41 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{
     SMALL_BYTES,
     blocks::fetch_blocks,
-    part::{Part, Source},
-    window::{Pattern, Streams},
+    part::{FilePart, PartSource},
+    window::{AccessPattern, ReadStreams},
 };
 use crate::{
     Error,
-    dfs::{Shared, zeros},
+    client::{ClientInner, zeros},
 };
 
 /// Largest part, bytes. Larger chunks are fetched in several parts, which are verified by block CRCs.
 const PART_BYTES_MAX: u64 = 4 << 20;
-/// Least size of the first fetch of a handle: enough for `head` and `file`, and small enough to be quick.
+/// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
+/// fast.
 const FIRST_BYTES: u64 = 256 << 10;
-/// Least size of a fetch for a read that cannot wait for a whole chunk.
-const URGENT_BYTES: u64 = 1 << 20;
-/// After this time without a read, a reader gives its window back.
+/// Minimum size of a demand fetch that cannot wait for a whole chunk.
+const DEMAND_BYTES: u64 = 1 << 20;
+/// A reader that is idle for this long frees its read-ahead buffers.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-pub(crate) struct ReaderCore {
-    pub(super) shared: Arc<Shared>,
+pub(crate) struct ReadPipeline {
+    pub(super) shared: Arc<ClientInner>,
     pub(super) layout: Arc<Layout>,
-    state: Mutex<State>,
-    /// Limits the parts that are fetched ahead at the same time.
-    turns: Arc<Semaphore>,
+    state: Mutex<PipelineState>,
+    /// Limits the number of concurrent read-ahead fetches.
+    permits: Arc<Semaphore>,
 }
 
-struct State {
-    streams: Streams,
-    parts: BTreeMap<u64, Arc<Part>>,
+struct PipelineState {
+    streams: ReadStreams,
+    parts: BTreeMap<u64, Arc<FilePart>>,
     used: Instant,
 }
 
-impl State {
-    fn part_at(&mut self, at: u64) -> Option<Arc<Part>> {
+impl PipelineState {
+    fn part_at(&mut self, at: u64) -> Option<Arc<FilePart>> {
         let (start, part) = self.parts.range(..=at).next_back()?;
         if part.range.end <= at {
             return None;
@@ -60,8 +61,8 @@ impl State {
         Some(part.clone())
     }
 
-    /// The parts that contain `offset..end`, if all of it is there or on its way.
-    fn parts_at(&mut self, offset: u64, end: u64) -> Option<Vec<Arc<Part>>> {
+    /// Returns the parts that cover `offset..end`, if all of it is fetched or in flight.
+    fn parts_at(&mut self, offset: u64, end: u64) -> Option<Vec<Arc<FilePart>>> {
         let mut at = offset;
         let mut found = Vec::new();
         while at < end {
@@ -81,34 +82,35 @@ impl State {
     }
 }
 
-impl ReaderCore {
-    pub(crate) fn new(shared: Arc<Shared>, layout: Arc<Layout>) -> Arc<Self> {
+impl ReadPipeline {
+    pub(crate) fn new(shared: Arc<ClientInner>, layout: Arc<Layout>) -> Arc<Self> {
         let Layout::Replicated { chunk_size, .. } = &*layout;
-        let least = PART_BYTES_MAX.min(u64::from(*chunk_size));
-        let state = State {
-            streams: Streams::new(least, shared.options.read_ahead_max_bytes),
+        let min_bytes = PART_BYTES_MAX.min(u64::from(*chunk_size));
+        let state = PipelineState {
+            streams: ReadStreams::new(min_bytes, shared.options.read_ahead_max_bytes),
             parts: BTreeMap::new(),
             used: Instant::now(),
         };
-        let turns = Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1)));
+        let permits = Arc::new(Semaphore::new(shared.options.parallel_downloads.max(1)));
         let core = Arc::new(Self {
             shared,
             layout,
             state: Mutex::new(state),
-            turns,
+            permits,
         });
         core.shared.register(&core);
         core
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PipelineState> {
         self.state.lock()
     }
 
-    /// Frees the window if nobody has read for a while.
+    /// Frees the read-ahead buffers if the reader is idle.
     pub(crate) fn prune(&self) {
         let mut state = self.lock();
-        // A read in progress holds references to its parts, and may have waited for them for long.
+        // A read in progress holds references to its parts, and may have been waiting for a long
+        // time.
         let is_idle = state
             .parts
             .values()
@@ -123,43 +125,43 @@ impl ReaderCore {
         if offset >= end {
             return Ok(Vec::new());
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let Some(parts) = self.plan(offset, end) else {
-            return self.random(offset, end).await;
+            return self.read_random(offset, end).await;
         };
         let mut out = Vec::new();
         for part in parts {
             let range = offset.max(part.range.start)..end.min(part.range.end);
             match part.read(range.clone(), &mut out).await {
                 Err(error)
-                    if error.code == ErrorCode::Unavailable && part.was_begun_before(begun) =>
+                    if error.code == ErrorCode::Unavailable && part.started_before(started) =>
                 {
-                    out.extend(self.random(range.start, range.end).await?);
+                    out.extend(self.read_random(range.start, range.end).await?);
                 }
                 read => read?,
             }
         }
-        if begun.elapsed() >= IDLE_AFTER / 5 {
+        if started.elapsed() >= IDLE_AFTER / 5 {
             self.lock().used = Instant::now();
         }
         Ok(out)
     }
 
-    /// Returns the parts that contain the range, and starts to fetch those after it; `None` for a random read of bytes
-    /// that are not at hand.
-    fn plan(&self, offset: u64, end: u64) -> Option<Vec<Arc<Part>>> {
+    /// Returns the parts that cover the range and starts read-ahead. Returns `None` for a random
+    /// read of data that is not buffered.
+    fn plan(&self, offset: u64, end: u64) -> Option<Vec<Arc<FilePart>>> {
         let mut state = self.lock();
         let state = &mut *state;
         state.used = Instant::now();
-        let at_hand = state.part_at(offset).is_some();
-        let pattern = state.streams.observe(offset, end, at_hand);
+        let is_buffered = state.part_at(offset).is_some();
+        let pattern = state.streams.observe(offset, end, is_buffered);
         let is_scarce = self.shared.budget.is_far_exceeded();
-        let State { streams, parts, .. } = state;
+        let PipelineState { streams, parts, .. } = state;
         parts.retain(|_, part| {
             let Range { start, end: to } = part.range;
             streams.want(start, to, is_scarce) || (start < end && to > offset)
         });
-        if pattern == Pattern::Random {
+        if pattern == AccessPattern::Random {
             return state.parts_at(offset, end);
         }
         let mut at = offset;
@@ -168,45 +170,45 @@ impl ReaderCore {
         while at < end {
             let part = state
                 .part_at(at)
-                .unwrap_or_else(|| self.urgent(state, at, end, pattern));
+                .unwrap_or_else(|| self.fetch_on_demand(state, at, end, pattern));
             starved |= !part.is_ready();
             at = part.range.end;
             needed.push(part);
         }
         if state.streams.current().is_streaming() {
             if starved {
-                state.streams.current().starved();
+                state.streams.current().grow();
             }
-            self.look_ahead(state, end);
+            self.read_ahead(state, end);
         }
         Some(needed)
     }
 
-    /// Starts a part that a read waits for.
-    fn urgent(&self, state: &mut State, at: u64, end: u64, pattern: Pattern) -> Arc<Part> {
+    /// Starts a demand fetch, for which a read is waiting.
+    fn fetch_on_demand(&self, state: &mut PipelineState, at: u64, end: u64, pattern: AccessPattern) -> Arc<FilePart> {
         let (chunk, index, slot) = self.slot(at);
         let within = at - slot.start;
         let free = slot.end.min(state.next_start(at));
-        // This memory is granted in any case, so the part is small if the budget is far exceeded.
+        // A demand fetch always gets its memory, so keep it small if the budget is far exceeded.
         let is_scarce = self.shared.budget.is_far_exceeded();
         let window = state.streams.current().window();
-        let is_at_border = within == 0 && slot.end - slot.start <= PART_BYTES_MAX.min(window);
+        let is_at_boundary = within == 0 && slot.end - slot.start <= PART_BYTES_MAX.min(window);
         let whole = chunk.length as usize <= SMALL_BYTES
-            || (pattern == Pattern::Sequential && is_at_border && !is_scarce);
-        let least = if pattern == Pattern::First || is_scarce {
+            || (pattern == AccessPattern::Sequential && is_at_boundary && !is_scarce);
+        let min_bytes = if pattern == AccessPattern::First || is_scarce {
             FIRST_BYTES
         } else {
-            URGENT_BYTES.min(window)
+            DEMAND_BYTES.min(window)
         };
         let range =
             if whole && free == slot.end && state.parts.range(slot.start..at).next().is_none() {
                 slot
             } else {
                 let from = within / BLOCK * BLOCK;
-                let to = (end.max(at + least) - slot.start).next_multiple_of(BLOCK);
+                let to = (end.max(at + min_bytes) - slot.start).next_multiple_of(BLOCK);
                 slot.start + from..free.min(slot.start + to).min(at + PART_BYTES_MAX)
             };
-        // Where the largest size cuts the part, it must end on a block border too.
+        // A part that is cut off at the maximum size must still end on a block boundary.
         let range = match range.end < free {
             true => range.start..range.end - (range.end - self.slot(at).2.start) % BLOCK,
             false => range,
@@ -215,10 +217,10 @@ impl ReaderCore {
         self.insert(state, range, chunk, index, Some(grant), None)
     }
 
-    /// Starts to fetch the window after `end`, as far as there is memory.
-    fn look_ahead(&self, state: &mut State, end: u64) {
+    /// Starts read-ahead after `end`, as far as the memory budget allows.
+    fn read_ahead(&self, state: &mut PipelineState, end: u64) {
         let window = state.streams.current().window();
-        let is_young = state.streams.current().is_young();
+        let is_young = state.streams.current().is_ramping_up();
         let target = end.saturating_add(window).min(self.layout.size());
         let mut at = end;
         while at < target {
@@ -226,20 +228,20 @@ impl ReaderCore {
                 at = part.range.end;
                 continue;
             }
-            // A short window is fetched in halves, or each read would fetch a tiny part.
+            // Fetch a small window in halves, or each read would fetch a tiny part.
             if is_young && target - at < window / 2 && target < self.layout.size() {
                 return;
             }
             let (chunk, index, slot) = self.slot(at);
             let from = slot.start + (at - slot.start) / BLOCK * BLOCK;
-            let most = if is_young {
+            let max_bytes = if is_young {
                 window.next_multiple_of(BLOCK).max(SMALL_BYTES as u64)
             } else {
                 PART_BYTES_MAX
             };
-            let to = slot.end.min(state.next_start(at)).min(from + most);
+            let to = slot.end.min(state.next_start(at)).min(from + max_bytes);
             let Some(grant) = self.shared.budget.try_read(to - from) else {
-                state.streams.current().refused();
+                state.streams.current().shrink();
                 return;
             };
             self.insert(
@@ -248,7 +250,7 @@ impl ReaderCore {
                 chunk,
                 index,
                 Some(grant),
-                Some(self.turns.clone()),
+                Some(self.permits.clone()),
             );
             at = to;
         }
@@ -256,13 +258,13 @@ impl ReaderCore {
 
     fn insert(
         &self,
-        state: &mut State,
+        state: &mut PipelineState,
         range: Range<u64>,
         chunk: &ChunkRef,
         index: u64,
         grant: Option<crate::budget::Grant>,
-        turns: Option<Arc<Semaphore>>,
-    ) -> Arc<Part> {
+        permits: Option<Arc<Semaphore>>,
+    ) -> Arc<FilePart> {
         let at = usize::try_from(range.start % self.chunk_size()).expect("chunks are small");
         let len = usize::try_from(range.end - range.start).expect("parts are small");
         // Storage nodes send whole blocks.
@@ -270,13 +272,13 @@ impl ReaderCore {
             .next_multiple_of(BLOCK_BYTES)
             .min(chunk.length as usize);
         let len = stored.saturating_sub(at);
-        let source = Source {
+        let source = PartSource {
             chunk: chunk.clone(),
             index,
             at,
             len,
         };
-        let part = Part::start(&self.shared, range.clone(), source, grant, turns);
+        let part = FilePart::start(&self.shared, range.clone(), source, grant, permits);
         state.parts.insert(range.start, part.clone());
         part
     }
@@ -291,7 +293,7 @@ impl ReaderCore {
         let Layout::Replicated { size, chunks, .. } = &*self.layout;
         let index = at / self.chunk_size();
         let start = index * self.chunk_size();
-        let chunk = &chunks[usize::try_from(index).expect("checked when the layout came")];
+        let chunk = &chunks[usize::try_from(index).expect("validated when the layout was received")];
         (
             chunk,
             index,
@@ -299,15 +301,15 @@ impl ReaderCore {
         )
     }
 
-    async fn random(&self, offset: u64, end: u64) -> Result<Vec<Bytes>, Error> {
-        let mut stretches = Vec::new();
+    async fn read_random(&self, offset: u64, end: u64) -> Result<Vec<Bytes>, Error> {
+        let mut ranges = Vec::new();
         let mut at = offset;
         while at < end {
             let (chunk, index, slot) = self.slot(at);
             let to = end.min(slot.end);
             let from = at - slot.start;
             let len = to - at;
-            stretches.push((
+            ranges.push((
                 chunk,
                 index,
                 usize::try_from(from).expect("chunks are small"),
@@ -330,7 +332,7 @@ impl ReaderCore {
         };
         // Collected into a vector, because the compiler cannot prove that a lazy iterator over borrowed chunks is
         // `Send`.
-        let fetches: Vec<_> = stretches.into_iter().map(fetch).collect();
+        let fetches: Vec<_> = ranges.into_iter().map(fetch).collect();
         let parallel = self.shared.options.parallel_downloads.max(1);
         let parts: Vec<Vec<Bytes>> = stream::iter(fetches)
             .buffered(parallel)

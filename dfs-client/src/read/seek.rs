@@ -15,16 +15,16 @@ pub(crate) fn seek(
     size: u64,
     chunk_size: u64,
     offset: u64,
-    what: Seek,
+    whence: Seek,
     is_hole: impl Fn(u64) -> bool,
 ) -> Option<u64> {
     if offset >= size {
         return None;
     }
     let found = (offset / chunk_size..size.div_ceil(chunk_size))
-        .find(|index| is_hole(*index) == (what == Seek::Hole))
+        .find(|index| is_hole(*index) == (whence == Seek::Hole))
         .map(|index| (index * chunk_size).max(offset));
-    match what {
+    match whence {
         Seek::Data => found,
         Seek::Hole => found.or(Some(size)),
     }
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn data_and_holes_of_a_sparse_file() {
         // Chunks of 10 bytes: data, hole, hole, data, 5 bytes of data.
-        let at = |offset, what| seek(45, 10, offset, what, |index| index == 1 || index == 2);
+        let at = |offset, whence| seek(45, 10, offset, whence, |index| index == 1 || index == 2);
         assert_eq!(at(0, Seek::Data), Some(0));
         assert_eq!(at(7, Seek::Data), Some(7));
         assert_eq!(at(10, Seek::Data), Some(30));

@@ -1,76 +1,81 @@
-//! Recognizes sequential reads and decides how far to read ahead. Pure: no I/O, no clock, no waiting.
+//! Sequential read detection and read-ahead sizing. Pure: no I/O and no clock.
 //!
-//! Several programs or threads may read different parts of a file through one reader. Each sequence of reads that
-//! continue each other is a stream with its own window.
+//! Several processes or threads may read different regions of a file through one reader. Each
+//! sequential run of reads is a stream with its own window.
 //!
-//! Rejected: to derive the window from the speed of the program. Instead the window doubles when a read had to wait,
-//! and halves when memory was refused, which needs no clock.
+//! The window doubles when a read has to wait and halves when memory is denied. Unlike deriving it
+//! from the application's read rate, this needs no clock.
 //!
-//! Many programs read only a part of what they pass: `tar -t`, databases, readers of tables that need a few columns.
-//! So what a stream may fetch ahead grows with what it has read, and is nothing while it skips most of the file.
+//! Many applications skip most of a file: `tar -t`, databases, and readers of columnar formats. A
+//! stream's read-ahead therefore grows with the bytes it has read, and is zero while the stream is
+//! sparse.
 
 use std::collections::VecDeque;
 
 use dfs_common::checksum::BLOCK_BYTES;
 
-/// Bytes before the highest read position that are kept, because the kernel's read-ahead arrives out of order from two
-/// threads.
+/// Bytes retained behind the highest read offset, because kernel read-ahead requests arrive out of
+/// order from two threads.
 const KEEP_BEHIND_BYTES: u64 = 2 << 20;
-/// Most bytes that a read may skip and still continue a stream.
+/// Maximum gap between two reads of the same stream.
 const SKIP_BYTES_MAX: u64 = 1 << 20;
-/// Most streams of one reader. Beyond this number, streams replace each other and lose what was fetched ahead.
+/// Maximum number of streams per reader. Beyond it, streams evict each other and lose their
+/// read-ahead.
 const STREAMS_MAX: usize = 8;
-/// A stream ends after this many reads of other streams, unless it is the only one. The kernel sends the reads of a
-/// program in bursts, so those of several others may come in between.
-const ENDED_AFTER_READS: u64 = 512;
-/// Largest distance between two random reads that begins a new stream. Small, so that random reads rarely do.
+/// A stream expires after this many reads by other streams, unless it is the only one. The kernel
+/// sends each process's reads in bursts, so long gaps are normal.
+const EXPIRE_AFTER_READS: u64 = 512;
+/// Two random reads at most this far apart start a new stream. Small, so that truly random reads
+/// rarely do.
 const BEGIN_GAP_BYTES_MAX: u64 = 256 << 10;
-/// A stream that skips more than this many times what it reads is sparse. It then waits for each read, because
-/// fetching everything would take that much more of the disks and the network.
+/// A stream that skips more than this many blocks per block read is sparse. It gets no read-ahead,
+/// which would waste that much disk and network bandwidth.
 const SKIPPED_BLOCKS_PER_READ_MAX: u64 = 3;
-/// After so many blocks, what a stream has read and skipped before counts half, since its habit may change.
-const FADE_BLOCKS: u64 = 128;
-/// Who reads a file from its start will probably read all of it. Such a stream may fetch this many times ahead what it
-/// has read, so that it is at full speed after a few megabytes. Other streams begin more slowly: they may be columns of a
-/// table.
+/// The read and skip counts are halved after this many blocks, because the access pattern may
+/// change.
+const DECAY_BLOCKS: u64 = 128;
+/// Read-ahead as a multiple of the bytes read so far. A stream from offset 0 will probably read the
+/// whole file, so it reaches full speed within a few megabytes. Other streams ramp up more slowly,
+/// because they may be reading single columns of a table.
 const AHEAD_FROM_START: u64 = 4;
 const AHEAD_ELSEWHERE: u64 = 2;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// How a read relates to the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pattern {
-    /// The first read of a handle, at the start of the file. There may be no other.
+pub(crate) enum AccessPattern {
+    /// A reader's first read, at the start of the file. It may be the only one.
     First,
     /// Continues a stream.
     Sequential,
-    /// Continues nothing, or a stream that skips most of the file.
+    /// Belongs to no stream, or to a sparse one.
     Random,
 }
 
-/// How much of the file a stream reads, in blocks, because a random read fetches whole blocks.
+/// Blocks read and skipped by a stream. Counted in blocks, because a random read fetches whole
+/// blocks.
 #[derive(Default, Debug)]
-struct Density {
+struct ReadDensity {
     read: u64,
     skipped: u64,
 }
 
-impl Density {
-    /// Notes the read `offset..end` of a stream that has come to `next`.
-    fn note(&mut self, next: u64, offset: u64, end: u64) {
+impl ReadDensity {
+    /// Records the read `offset..end` of a stream whose position is `next`.
+    fn record(&mut self, next: u64, offset: u64, end: u64) {
         let first = offset / BLOCK;
         let behind = end.div_ceil(BLOCK);
         let reached = next.div_ceil(BLOCK);
         self.skipped += first.saturating_sub(reached);
         self.read += behind.saturating_sub(first.max(reached));
-        // The kernel's read-ahead arrives out of order, so this may be what seemed to be skipped.
+        // Kernel read-ahead arrives out of order, so this read may fill an apparent gap.
         let late = behind
             .min(next / BLOCK)
             .saturating_sub(first)
             .min(self.skipped);
         self.skipped -= late;
         self.read += late;
-        if self.read + self.skipped >= FADE_BLOCKS {
+        if self.read + self.skipped >= DECAY_BLOCKS {
             self.read /= 2;
             self.skipped /= 2;
         }
@@ -81,33 +86,33 @@ impl Density {
     }
 }
 
-/// One stream.
+/// One sequential stream of reads.
 #[derive(Debug)]
-pub(crate) struct Cursor {
+pub(crate) struct ReadStream {
     /// End of the highest range read so far.
     next: u64,
     /// Number of reads that moved `next` forward.
     streak: u32,
-    /// Number of the stream's last read among all reads.
+    /// Sequence number of the stream's last read among all reads of this reader.
     used: u64,
-    density: Density,
-    /// Bytes read since the stream began or was sparse.
+    density: ReadDensity,
+    /// Bytes read since the stream started or was last sparse.
     run: u64,
-    /// How many times `run` may be fetched ahead.
+    /// Read-ahead limit as a multiple of `run`.
     ahead: u64,
     window: u64,
     min: u64,
     max: u64,
 }
 
-impl Cursor {
+impl ReadStream {
     /// A stream before its first read.
     fn new(next: u64, ahead: u64, min: u64, max: u64) -> Self {
         Self {
             next,
             streak: 0,
             used: 0,
-            density: Density::default(),
+            density: ReadDensity::default(),
             run: 0,
             ahead,
             window: min,
@@ -116,16 +121,16 @@ impl Cursor {
         }
     }
 
-    fn advance(&mut self, offset: u64, end: u64, at_hand: bool, used: u64) -> Pattern {
+    fn advance(&mut self, offset: u64, end: u64, is_buffered: bool, used: u64) -> AccessPattern {
         self.used = used;
-        // Nothing was skipped before the first read. And what was fetched ahead was fetched for good reason: several threads
-        // may take turns at reading pieces of the file.
-        let next = if self.streak == 0 || at_hand && offset > self.next {
+        // The first read skips nothing. Neither does a read of prefetched data: several threads may
+        // be reading interleaved pieces of the file.
+        let next = if self.streak == 0 || is_buffered && offset > self.next {
             offset
         } else {
             self.next
         };
-        self.density.note(next, offset, end);
+        self.density.record(next, offset, end);
         self.run = self.run.saturating_add(end - offset);
         if end > self.next {
             self.next = end;
@@ -135,37 +140,37 @@ impl Cursor {
             self.run = 0;
             self.ahead = AHEAD_ELSEWHERE;
             self.window = self.min;
-            return Pattern::Random;
+            return AccessPattern::Random;
         }
         if self.streak <= 1 {
-            Pattern::First
+            AccessPattern::First
         } else {
-            Pattern::Sequential
+            AccessPattern::Sequential
         }
     }
 
-    /// Whether bytes should be fetched ahead.
+    /// Returns whether the stream should read ahead.
     pub(crate) fn is_streaming(&self) -> bool {
         self.streak >= 2
     }
 
-    /// Bytes to fetch ahead.
+    /// Returns the read-ahead size in bytes.
     pub(crate) fn window(&self) -> u64 {
         self.window.min(self.run.saturating_mul(self.ahead))
     }
 
-    /// Whether the stream has read too little for the smallest regular window.
-    pub(crate) fn is_young(&self) -> bool {
+    /// Returns whether the stream has read too little to use the minimum regular window.
+    pub(crate) fn is_ramping_up(&self) -> bool {
         self.window() < self.min
     }
 
     /// Doubles the window, because a read had to wait.
-    pub(crate) fn starved(&mut self) {
+    pub(crate) fn grow(&mut self) {
         self.window = self.window.saturating_mul(2).min(self.max);
     }
 
-    /// Halves the window, because memory was refused.
-    pub(crate) fn refused(&mut self) {
+    /// Halves the window, because memory was denied.
+    pub(crate) fn shrink(&mut self) {
         self.window = (self.window / 2).max(self.min);
     }
 
@@ -174,8 +179,8 @@ impl Cursor {
             && offset <= self.next.saturating_add(SKIP_BYTES_MAX)
     }
 
-    /// Whether the stream may still need bytes of `start..end`. If memory is scarce, nothing before the read position
-    /// is kept.
+    /// Returns whether the stream may still need `start..end`. If memory is scarce, nothing behind
+    /// the read position is retained.
     fn wants(&self, start: u64, end: u64, is_scarce: bool) -> bool {
         let behind = if is_scarce { 0 } else { KEEP_BEHIND_BYTES };
         end > self.next.saturating_sub(behind) && start < self.next.saturating_add(self.max)
@@ -184,23 +189,23 @@ impl Cursor {
 
 /// The streams of a reader.
 #[derive(Debug)]
-pub(crate) struct Streams {
+pub(crate) struct ReadStreams {
     /// Never empty. The most recently read stream is the last.
-    cursors: Vec<Cursor>,
-    /// Ends of the last random reads, where a stream may begin.
-    elsewhere: VecDeque<u64>,
+    cursors: Vec<ReadStream>,
+    /// End offsets of recent random reads, which are candidates for new streams.
+    candidates: VecDeque<u64>,
     reads: u64,
     min: u64,
     max: u64,
 }
 
-impl Streams {
+impl ReadStreams {
     /// One stream at the start of a file, with windows between `min` and `max` bytes.
     pub(crate) fn new(min: u64, max: u64) -> Self {
         let max = max.max(min);
         Self {
-            cursors: vec![Cursor::new(0, AHEAD_FROM_START, min, max)],
-            elsewhere: VecDeque::new(),
+            cursors: vec![ReadStream::new(0, AHEAD_FROM_START, min, max)],
+            candidates: VecDeque::new(),
             reads: 0,
             min,
             max,
@@ -208,54 +213,55 @@ impl Streams {
     }
 
     /// The most recently read stream.
-    pub(crate) fn current(&mut self) -> &mut Cursor {
+    pub(crate) fn current(&mut self) -> &mut ReadStream {
         self.cursors.last_mut().expect("never empty")
     }
 
-    /// Classifies a read, which is not empty. `at_hand` tells whether its first byte was fetched ahead. Unless the read
-    /// is random, [`Streams::current`] is its stream afterwards.
-    pub(crate) fn observe(&mut self, offset: u64, end: u64, at_hand: bool) -> Pattern {
+    /// Classifies a non-empty read. `is_buffered` says whether its first byte has been prefetched.
+    /// Unless the read is random, [`ReadStreams::current`] then returns its stream.
+    pub(crate) fn observe(&mut self, offset: u64, end: u64, is_buffered: bool) -> AccessPattern {
         self.reads += 1;
         let Self { cursors, reads, .. } = self;
-        let distance = |cursor: &Cursor| cursor.next.abs_diff(offset);
+        let distance = |cursor: &ReadStream| cursor.next.abs_diff(offset);
         let nearest = (0..cursors.len())
             .filter(|at| {
-                cursors[*at].is_near(offset) || at_hand && cursors[*at].wants(offset, end, false)
+                cursors[*at].is_near(offset) || is_buffered && cursors[*at].wants(offset, end, false)
             })
             .min_by_key(|at| distance(&cursors[*at]));
         if let Some(at) = nearest {
             let mut cursor = cursors.remove(at);
-            let pattern = cursor.advance(offset, end, at_hand, *reads);
+            let pattern = cursor.advance(offset, end, is_buffered, *reads);
             cursors.push(cursor);
-            self.drop_ended();
+            self.drop_expired();
             return pattern;
         }
         if let Some(at) = self
-            .elsewhere
+            .candidates
             .iter()
             .position(|last| last.abs_diff(offset) <= BEGIN_GAP_BYTES_MAX)
         {
-            self.elsewhere.remove(at);
-            let mut cursor = Cursor::new(offset, AHEAD_ELSEWHERE, self.min, self.max);
-            cursor.advance(offset, end, at_hand, self.reads);
+            self.candidates.remove(at);
+            let mut cursor = ReadStream::new(offset, AHEAD_ELSEWHERE, self.min, self.max);
+            cursor.advance(offset, end, is_buffered, self.reads);
             self.cursors.push(cursor);
-            self.drop_ended();
-            return Pattern::Sequential;
+            self.drop_expired();
+            return AccessPattern::Sequential;
         }
-        if self.elsewhere.len() == STREAMS_MAX {
-            self.elsewhere.pop_front();
+        if self.candidates.len() == STREAMS_MAX {
+            self.candidates.pop_front();
         }
-        self.elsewhere.push_back(end);
-        self.drop_ended();
-        Pattern::Random
+        self.candidates.push_back(end);
+        self.drop_expired();
+        AccessPattern::Random
     }
 
-    /// Drops ended streams. The current one stays; a stream that was never read goes as soon as there is another.
-    fn drop_ended(&mut self) {
+    /// Drops expired streams, except the current one. A stream that was never read is dropped as
+    /// soon as there is another.
+    fn drop_expired(&mut self) {
         let reads = self.reads;
         let last = self.current().used;
         self.cursors.retain(|cursor| {
-            cursor.used == last || cursor.streak > 0 && reads - cursor.used <= ENDED_AFTER_READS
+            cursor.used == last || cursor.streak > 0 && reads - cursor.used <= EXPIRE_AFTER_READS
         });
         let surplus = self.cursors.len().saturating_sub(STREAMS_MAX);
         self.cursors.drain(..surplus);
@@ -275,62 +281,62 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn streams() -> Streams {
-        Streams::new(4 * MIB, 32 * MIB)
+    fn streams() -> ReadStreams {
+        ReadStreams::new(4 * MIB, 32 * MIB)
     }
 
     #[test]
-    fn a_sequential_reader_streams_from_the_second_read() {
+    fn read_ahead_starts_at_second_sequential_read() {
         let mut streams = streams();
-        assert_eq!(streams.observe(0, 100, false), Pattern::First);
+        assert_eq!(streams.observe(0, 100, false), AccessPattern::First);
         assert!(!streams.current().is_streaming());
-        assert_eq!(streams.observe(100, 200, true), Pattern::Sequential);
+        assert_eq!(streams.observe(100, 200, true), AccessPattern::Sequential);
         assert!(streams.current().is_streaming());
     }
 
     #[test]
-    fn out_of_order_and_small_seeks_go_on() {
+    fn reordering_and_small_seeks_stay_sequential() {
         let mut streams = streams();
         streams.observe(0, MIB, false);
         for offset in [2 * MIB, MIB, 3 * MIB, 5 * MIB / 2] {
             assert_eq!(
                 streams.observe(offset, offset + MIB, false),
-                Pattern::Sequential
+                AccessPattern::Sequential
             );
         }
         assert!(streams.want(2 * MIB, 3 * MIB, false) && !streams.want(0, 2 * MIB, false));
-        assert!(!streams.want(2 * MIB, 4 * MIB, true), "it has passed that");
+        assert!(!streams.want(2 * MIB, 4 * MIB, true), "the stream is past this range");
     }
 
     #[test]
-    fn one_far_read_is_served_aside_and_two_begin_a_stream() {
+    fn second_distant_read_starts_new_stream() {
         let mut streams = streams();
         streams.observe(0, MIB, false);
         streams.observe(MIB, 2 * MIB, false);
         assert_eq!(
             streams.observe(100 * MIB, 101 * MIB, false),
-            Pattern::Random
+            AccessPattern::Random
         );
         assert_eq!(
             streams.observe(2 * MIB, 3 * MIB, false),
-            Pattern::Sequential,
-            "the old one goes on"
+            AccessPattern::Sequential,
+            "the first stream continues"
         );
         assert_eq!(
             streams.observe(101 * MIB, 102 * MIB, false),
-            Pattern::Sequential
+            AccessPattern::Sequential
         );
         assert!(streams.want(102 * MIB, 103 * MIB, false) && streams.want(3 * MIB, 4 * MIB, false));
         assert_eq!(
             streams.observe(3 * MIB, 4 * MIB, true),
-            Pattern::Sequential,
-            "both are there"
+            AccessPattern::Sequential,
+            "both streams exist"
         );
         assert_eq!(streams.current().next, 4 * MIB);
     }
 
     #[test]
-    fn as_many_streams_as_there_is_room_for_keep_their_windows() {
+    fn max_concurrent_streams_keep_their_windows() {
         let mut streams = streams();
         let place = |stream: u64, read: u64| stream * 100 * MIB + read * 128 * 1024;
         for read in 0..200 {
@@ -340,14 +346,14 @@ mod tests {
                 assert_eq!(
                     pattern,
                     if read == 0 {
-                        Pattern::Random
+                        AccessPattern::Random
                     } else {
-                        Pattern::Sequential
+                        AccessPattern::Sequential
                     },
                     "{stream} {read}"
                 );
                 if read == 100 {
-                    streams.current().starved();
+                    streams.current().grow();
                 }
             }
         }
@@ -361,11 +367,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_not_read_any_more_ends_when_others_are() {
+    fn idle_stream_expires() {
         let mut streams = streams();
         streams.observe(0, MIB, false);
         streams.observe(MIB, 2 * MIB, false);
-        for read in 100..102 + ENDED_AFTER_READS {
+        for read in 100..102 + EXPIRE_AFTER_READS {
             streams.observe(read * MIB, (read + 1) * MIB, false);
         }
         assert!(!streams.want(2 * MIB, 3 * MIB, false));
@@ -377,7 +383,7 @@ mod tests {
         let mut streams = streams();
         let mut at = 50 * MIB;
         for _ in 0..100 {
-            assert_eq!(streams.observe(at, at + 4096, false), Pattern::Random);
+            assert_eq!(streams.observe(at, at + 4096, false), AccessPattern::Random);
             at += 77 * MIB;
         }
         assert!(!streams.current().is_streaming());
@@ -387,21 +393,21 @@ mod tests {
     fn the_window_stays_within_its_bounds() {
         let mut streams = streams();
         streams.observe(0, 8 * MIB, false);
-        (0..10).for_each(|_| streams.current().starved());
+        (0..10).for_each(|_| streams.current().grow());
         assert_eq!(streams.current().window(), 32 * MIB);
-        (0..10).for_each(|_| streams.current().refused());
+        (0..10).for_each(|_| streams.current().shrink());
         assert_eq!(streams.current().window(), 4 * MIB);
     }
 
-    /// Reads `len` bytes at each of `offsets`, and waits each time. Returns the number of reads that were not random,
-    /// and the largest window.
-    fn read(streams: &mut Streams, offsets: impl Iterator<Item = u64>, len: u64) -> (usize, u64) {
+    /// Reads `len` bytes at each of `offsets`, stalling each time. Returns the number of sequential
+    /// reads and the largest window.
+    fn read(streams: &mut ReadStreams, offsets: impl Iterator<Item = u64>, len: u64) -> (usize, u64) {
         let mut streamed = 0;
         let mut window = 0;
         for offset in offsets {
-            if streams.observe(offset, offset + len, false) == Pattern::Sequential {
+            if streams.observe(offset, offset + len, false) == AccessPattern::Sequential {
                 streamed += 1;
-                streams.current().starved();
+                streams.current().grow();
                 window = window.max(streams.current().window());
             }
         }
@@ -409,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn small_reads_far_from_each_other_fetch_nothing_ahead() {
+    fn sparse_reads_get_no_read_ahead() {
         assert_eq!(
             read(
                 &mut streams(),
@@ -429,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_columns_of_a_table_fetch_little_more_than_themselves() {
+    fn columnar_reads_get_little_read_ahead() {
         // 4 of 40 columns of 600 KiB in each group of rows, in requests of 128 KiB.
         let columns = (1..100).map(|column| column * 10 * 600 * 1024);
         let offsets = columns.flat_map(|at| (0..5).map(move |read| at + read * 128 * 1024));
@@ -451,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_files_are_soon_read_at_full_speed() {
+    fn whole_file_read_ramps_up_quickly() {
         for len in [4 << 10, 128 << 10, MIB] {
             let mut streams = streams();
             let reads = 4 * MIB / len;
@@ -471,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_take_turns_at_pieces_of_a_file_stream() {
+    fn interleaved_threads_are_sequential() {
         // Four threads each take the next 4 MiB, and read them in requests of 128 KiB.
         let piece = 4 * MIB;
         let len = 128 << 10;
@@ -484,13 +490,13 @@ mod tests {
         let mut random = 0;
         for (number, offset) in offsets.enumerate() {
             random +=
-                usize::from(streams.observe(offset, offset + len, number > 8) == Pattern::Random);
+                usize::from(streams.observe(offset, offset + len, number > 8) == AccessPattern::Random);
         }
         assert!(random <= 8, "{random} of {total}");
     }
 
     #[test]
-    fn a_sparse_stream_that_goes_on_without_gaps_is_sequential_again() {
+    fn sparse_stream_becomes_sequential_again() {
         let mut streams = streams();
         read(&mut streams, (0..100).map(|read| read * MIB / 2), 4 << 10);
         let (streamed, window) = read(

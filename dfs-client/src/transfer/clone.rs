@@ -1,40 +1,43 @@
-//! Copies within the cluster: new files that refer to the chunks of the old ones.
+//! Clones within the cluster: new files that share the chunks of existing ones.
 //!
-//! Each file is cloned as a whole or not at all. A tree is cloned file by file while others may change it, so the copy
-//! is not a snapshot. But a name that exists all the time is never missing: programs often save a file by renaming a new
-//! one over it, so an inode that is gone is looked up again by its name. Hard links become separate files. Nothing is
-//! overwritten.
+//! Each file is cloned atomically, but a tree is cloned file by file while other clients may modify
+//! it, so the result is not a snapshot. A name that exists throughout is never missed: applications
+//! often save by renaming over a file, so a deleted inode is looked up again by name. Hard links
+//! become separate files. Nothing is overwritten.
 
 use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime};
 use tokio::task::JoinSet;
 
-use crate::{Dfs, DirEntry, DirPage, Error, NewFile, NewNode, Reader, Writer};
+use crate::{Client, DirEntry, DirPage, Error, NewFile, NewNode, FileReader, FileWriter};
 
-/// Directory entries in one call.
+/// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
-/// Entries that are cloned at the same time. The leader puts concurrent commands into one log entry.
+/// Number of entries cloned concurrently. The leader batches concurrent commands into one log
+/// entry.
 const CLONES_PARALLEL: usize = 64;
-/// How often an entry may be replaced while it is read. Each time takes a few calls, so no program does it more often.
+/// Maximum attempts to read an entry that keeps being replaced. Each takes only a few RPCs, so real
+/// workloads never reach the limit.
 const ROUNDS_MAX: u32 = 10;
-/// Prefix of the attributes that dfs computes itself, which cannot be copied.
+/// Prefix of the virtual extended attributes that dfs computes, which cannot be copied.
 const DERIVED_PREFIX: &[u8] = b"user.dfs.";
 
 /// Statistics of a clone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Cloned {
+pub struct CloneStats {
     /// Number of regular files.
     pub files: u64,
     /// Number of directories.
     pub directories: u64,
     /// Number of symbolic links, pipes, sockets and devices.
     pub others: u64,
-    /// Bytes that the copies share with the originals.
+    /// Bytes that the clones share with their sources.
     pub shared_bytes: u64,
-    /// Bytes that were copied, because the chunk size of their file differs from that of new files.
+    /// Bytes that had to be copied because the source file has a different chunk size than new
+    /// files.
     pub copied_bytes: u64,
 }
 
-impl Cloned {
+impl CloneStats {
     fn add(&mut self, other: Self) {
         self.files += other.files;
         self.directories += other.directories;
@@ -44,47 +47,47 @@ impl Cloned {
     }
 }
 
-/// An entry to clone. Everything about it is read before the copy gets its name, so that an entry that was replaced in the
-/// meantime can be read again.
-struct Original {
+/// An entry to clone. It is read completely before the clone is created, so that the read can be
+/// retried if the entry is replaced.
+struct CloneSource {
     attr: Attr,
-    /// Content of a file; `None` if it was never published.
-    reader: Option<Reader>,
+    /// Content of a file; `None` if it has never been committed.
+    reader: Option<FileReader>,
     /// Target of a symbolic link.
     target: Vec<u8>,
     /// Names and values of the extended attributes.
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A directory that has a copy, whose entries are still to be cloned.
-struct Directory {
+/// A directory that has been created in the destination but whose entries have not been cloned yet.
+struct PendingDirectory {
     /// Its parent directory and name; `None` for the top of the tree.
     place: Option<(InodeId, Vec<u8>)>,
     attr: Attr,
     copy: InodeId,
 }
 
-/// Clones `source` as `name` in directory `parent`; a directory with all its content. Owners, modes, times and extended
-/// attributes are preserved. `progress` gets the statistics so far.
+/// Recursively clones `source` as `name` in directory `parent`, preserving owners, modes,
+/// timestamps and extended attributes. `progress` receives cumulative statistics.
 ///
 /// # Errors
-/// `AlreadyExists` if the name is taken; the errors of the operations on single files. Files that were cloned before
-/// the error stay.
+/// `AlreadyExists` if the name is taken, or any error from cloning an entry. Entries cloned before
+/// the error remain.
 pub async fn clone_tree(
-    dfs: &Dfs,
+    dfs: &Client,
     source: &Attr,
     parent: InodeId,
     name: &[u8],
-    mut progress: impl FnMut(Cloned),
-) -> Result<Cloned, Error> {
-    let original = Original::read(dfs, source.clone()).await?;
-    // The new tree may lie within the old one, and must not be cloned into itself.
+    mut progress: impl FnMut(CloneStats),
+) -> Result<CloneStats, Error> {
+    let original = CloneSource::read(dfs, source.clone()).await?;
+    // The destination may lie inside the source, and must not be cloned into itself.
     let (top, mut sum) = original.copy(dfs, parent, name).await?;
     if source.kind != FileKind::Directory {
         return Ok(sum);
     }
     let mut done = Vec::new();
-    let mut waiting = vec![Directory {
+    let mut waiting = vec![PendingDirectory {
         place: None,
         attr: original.attr,
         copy: top,
@@ -92,7 +95,7 @@ pub async fn clone_tree(
     while let Some(mut directory) = waiting.pop() {
         let mut after = Vec::new();
         while let Some(page) = directory.list(dfs, &after).await? {
-            let mut flying = JoinSet::new();
+            let mut tasks = JoinSet::new();
             for entry in page.entries {
                 after.clone_from(&entry.name);
                 let DirEntry {
@@ -106,20 +109,20 @@ pub async fn clone_tree(
                 if attr.ino == top {
                     continue;
                 }
-                if flying.len() >= CLONES_PARALLEL {
-                    let (cloned, found) = joined(&mut flying).await?;
+                if tasks.len() >= CLONES_PARALLEL {
+                    let (cloned, found) = join_next(&mut tasks).await?;
                     sum.add(cloned);
                     waiting.extend(found);
                 }
-                flying.spawn(clone_entry(
+                tasks.spawn(clone_entry(
                     dfs.clone(),
                     (directory.attr.ino, name),
                     attr,
                     directory.copy,
                 ));
             }
-            while !flying.is_empty() {
-                let (cloned, found) = joined(&mut flying).await?;
+            while !tasks.is_empty() {
+                let (cloned, found) = join_next(&mut tasks).await?;
                 sum.add(cloned);
                 waiting.extend(found);
             }
@@ -130,27 +133,27 @@ pub async fn clone_tree(
         }
         done.push((directory.copy, times(&directory.attr)));
     }
-    // Set at the end, because every new entry changes the times of its directory.
+    // Set timestamps last, because every new entry updates those of its directory.
     for (made, times) in done {
         dfs.setattr(made, times).await?;
     }
     Ok(sum)
 }
 
-type Outcome = Result<(Cloned, Option<Directory>), Error>;
+type Outcome = Result<(CloneStats, Option<PendingDirectory>), Error>;
 
-async fn joined(flying: &mut JoinSet<Outcome>) -> Outcome {
-    match flying.join_next().await {
+async fn join_next(tasks: &mut JoinSet<Outcome>) -> Outcome {
+    match tasks.join_next().await {
         Some(Ok(outcome)) => outcome,
         Some(Err(error)) => Err(Error::new(ErrorCode::Internal, format!("cloning: {error}"))),
         None => Ok(Default::default()),
     }
 }
 
-/// Clones the entry at `place`, which was listed with `attr`, into the directory `to`. Returns a directory, so that its
-/// entries are cloned too.
-async fn clone_entry(dfs: Dfs, place: (InodeId, Vec<u8>), attr: Attr, to: InodeId) -> Outcome {
-    let Some(original) = Original::find(&dfs, &place, attr).await? else {
+/// Clones the entry at `place`, listed with `attr`, into directory `to`. If it is a directory,
+/// returns it so that the caller clones its entries.
+async fn clone_entry(dfs: Client, place: (InodeId, Vec<u8>), attr: Attr, to: InodeId) -> Outcome {
+    let Some(original) = CloneSource::find(&dfs, &place, attr).await? else {
         return Ok(Default::default());
     };
     let (copy, cloned) = original.copy(&dfs, to, &place.1).await?;
@@ -158,7 +161,7 @@ async fn clone_entry(dfs: Dfs, place: (InodeId, Vec<u8>), attr: Attr, to: InodeI
     let is_directory = attr.kind == FileKind::Directory;
     Ok((
         cloned,
-        is_directory.then_some(Directory {
+        is_directory.then_some(PendingDirectory {
             place: Some(place),
             attr,
             copy,
@@ -174,9 +177,10 @@ fn replaced_often(name: &[u8]) -> Error {
     Error::new(ErrorCode::Io, message)
 }
 
-impl Directory {
-    /// Lists the entries after `after`. If the directory was replaced, those of the new one; `None` if it was removed.
-    async fn list(&mut self, dfs: &Dfs, after: &[u8]) -> Result<Option<DirPage>, Error> {
+impl PendingDirectory {
+    /// Lists the entries after `after`, following the name if the directory was replaced. Returns
+    /// `None` if it was removed.
+    async fn list(&mut self, dfs: &Client, after: &[u8]) -> Result<Option<DirPage>, Error> {
         for _ in 0..ROUNDS_MAX {
             let gone = match dfs.readdir(self.attr.ino, after, PAGE_ENTRIES, true).await {
                 Err(error) if error.code == ErrorCode::NotFound => error,
@@ -185,7 +189,7 @@ impl Directory {
             let Some((parent, name)) = &self.place else {
                 return Err(gone);
             };
-            match dfs.lookup_published(*parent, name).await? {
+            match dfs.lookup_committed(*parent, name).await? {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
                 Some(_) => {
                     let message = format!(
@@ -203,10 +207,11 @@ impl Directory {
     }
 }
 
-impl Original {
-    /// Reads the entry that was listed with `attr`, or the one that has replaced it; `None` if the name is gone.
+impl CloneSource {
+    /// Reads the entry that was listed with `attr`, or its replacement. Returns `None` if the name
+    /// no longer exists.
     async fn find(
-        dfs: &Dfs,
+        dfs: &Client,
         (parent, name): &(InodeId, Vec<u8>),
         mut attr: Attr,
     ) -> Result<Option<Self>, Error> {
@@ -215,7 +220,7 @@ impl Original {
                 Err(error) if error.code == ErrorCode::NotFound => {}
                 read => return read.map(Some),
             }
-            match dfs.lookup_published(*parent, name).await? {
+            match dfs.lookup_committed(*parent, name).await? {
                 Some(new) => attr = new,
                 None => return Ok(None),
             }
@@ -223,7 +228,7 @@ impl Original {
         Err(replaced_often(name))
     }
 
-    async fn read(dfs: &Dfs, mut attr: Attr) -> Result<Self, Error> {
+    async fn read(dfs: &Client, mut attr: Attr) -> Result<Self, Error> {
         let mut reader = None;
         let mut target = Vec::new();
         match attr.kind {
@@ -254,13 +259,13 @@ impl Original {
         })
     }
 
-    /// Makes the copy `name` in directory `parent`, a directory without its entries.
+    /// Creates the clone `name` in directory `parent`. A directory is created empty.
     async fn copy(
         &self,
-        dfs: &Dfs,
+        dfs: &Client,
         parent: InodeId,
         name: &[u8],
-    ) -> Result<(InodeId, Cloned), Error> {
+    ) -> Result<(InodeId, CloneStats), Error> {
         let Attr {
             kind,
             mode,
@@ -292,28 +297,28 @@ impl Original {
         if kind == FileKind::Directory {
             return Ok((
                 made.ino,
-                Cloned {
+                CloneStats {
                     directories: 1,
-                    ..Cloned::default()
+                    ..CloneStats::default()
                 },
             ));
         }
         dfs.setattr(made.ino, times(&self.attr)).await?;
         Ok((
             made.ino,
-            Cloned {
+            CloneStats {
                 others: 1,
-                ..Cloned::default()
+                ..CloneStats::default()
             },
         ))
     }
 
     async fn copy_file(
         &self,
-        dfs: &Dfs,
+        dfs: &Client,
         parent: InodeId,
         name: &[u8],
-    ) -> Result<(InodeId, Cloned), Error> {
+    ) -> Result<(InodeId, CloneStats), Error> {
         let file = NewFile {
             mode: self.attr.mode,
             uid: self.attr.uid,
@@ -322,19 +327,19 @@ impl Original {
         };
         let created = dfs.create(parent, name, file).await?;
         let writer = dfs.open_new_writer(&created).await?;
-        let mut cloned = Cloned {
+        let mut cloned = CloneStats {
             files: 1,
-            ..Cloned::default()
+            ..CloneStats::default()
         };
         if let Some(reader) = &self.reader {
             fill(reader, &writer, &mut cloned).await?;
         }
         self.copy_xattrs(dfs, writer.ino()).await?;
-        writer.publish_and_finish(times(&self.attr)).await?;
+        writer.commit_and_finish(times(&self.attr)).await?;
         Ok((writer.ino(), cloned))
     }
 
-    async fn copy_xattrs(&self, dfs: &Dfs, to: InodeId) -> Result<(), Error> {
+    async fn copy_xattrs(&self, dfs: &Client, to: InodeId) -> Result<(), Error> {
         for (name, value) in &self.xattrs {
             dfs.setxattr(to, name, value, false, false).await?;
         }
@@ -342,7 +347,7 @@ impl Original {
     }
 }
 
-async fn fill(reader: &Reader, writer: &Writer, cloned: &mut Cloned) -> Result<(), Error> {
+async fn fill(reader: &FileReader, writer: &FileWriter, cloned: &mut CloneStats) -> Result<(), Error> {
     let size = reader.size();
     cloned.shared_bytes = writer.share_from(reader, 0, 0, size).await?;
     let mut at = cloned.shared_bytes;

@@ -1,4 +1,4 @@
-//! Downloads a file to the local disk: verified and complete, or not at all.
+//! Atomic, verified download of a file to the local disk.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
@@ -16,25 +16,25 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{Attr, ErrorCode, FileKind, durable};
+use dfs_common::{Attr, ErrorCode, FileKind, atomic_file};
 
 use super::{blocking, local};
-use crate::{Dfs, Error, Reader, Seek};
+use crate::{Client, Error, FileReader, Seek};
 
-/// Bytes in one read: a chunk of the default size, so that all its pieces come from one fetch.
+/// Bytes per read: one chunk of the default size, so that each read needs one fetch.
 const STEP_BYTES: usize = 4 << 20;
-/// The permission bits that a download sets. A program must not become set-user-id by being copied.
+/// Permission bits that a download sets. Excludes setuid, setgid and the sticky bit.
 const MODE_BITS: u32 = 0o777;
 
 /// The file that receives the bytes.
 #[derive(Debug)]
-struct Destination {
+struct DownloadTarget {
     file: Arc<File>,
     path: PathBuf,
-    /// The final name of the file, set until the download is complete. If it is still set on drop, the temporary file
-    /// is removed.
+    /// Final path of the file, set until the download completes. If it is still set on drop, the
+    /// temporary file is removed.
     target: Option<PathBuf>,
-    /// The file that has this name so far.
+    /// Metadata of the existing file at the final path.
     replaced: Option<Metadata>,
 }
 
@@ -48,15 +48,16 @@ pub fn is_stdout(out: &Path) -> bool {
     matches!((fs::metadata(out), own), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
-impl Destination {
-    /// `mode` is that of the downloaded file.
+impl DownloadTarget {
+    /// Opens the destination. `mode` is the mode of the remote file.
     fn open(out: &Path, mode: u32) -> Result<Self, Error> {
         if is_stdout(out) {
-            // Standard output may be a file to which others write too, so it must not be replaced.
+            // Standard output may be a file that other processes also write to, so it must not be
+            // replaced.
             let own = io::stdout()
                 .as_fd()
                 .try_clone_to_owned()
-                .map_err(|e| local("writing to", out, &e))?;
+                .map_err(|e| local("write to", out, &e))?;
             return Ok(Self::direct(own.into(), out));
         }
         let (target, replaced) = match fs::metadata(out) {
@@ -64,7 +65,8 @@ impl Destination {
                 let message = format!("{} is a directory: name the file to write", out.display());
                 return Err(Error::local(ErrorCode::IsDirectory, message));
             }
-            // A pipe or device, like /dev/null, gets the bytes directly and must not be replaced by a file.
+            // A pipe or device such as /dev/null is written directly and must not be replaced by a
+            // file.
             Ok(meta) if !meta.is_file() => {
                 let opened = OpenOptions::new()
                     .write(true)
@@ -74,10 +76,10 @@ impl Destination {
             }
             // If `out` is a symbolic link, the link stays and its target is replaced.
             Ok(meta) => (
-                fs::canonicalize(out).map_err(|e| local("looking for", out, &e))?,
+                fs::canonicalize(out).map_err(|e| local("resolve", out, &e))?,
                 Some(meta),
             ),
-            // Everything would be downloaded before the renaming fails.
+            // Fail now, rather than at the rename after the whole download.
             Err(_) if out.as_os_str().as_bytes().ends_with(b"/") => {
                 let message = format!(
                     "{} is not there: create the directory, and name the file to write",
@@ -88,8 +90,8 @@ impl Destination {
             Err(_) => (out.to_owned(), None),
         };
         let path = target.with_file_name(format!(".dfs-download-{:08x}", rand::random::<u32>()));
-        // The umask applies to a new file. One that replaces another gets its permissions at the end, and is private
-        // until then.
+        // The umask applies to a new file. A replacement stays private until it gets the old file's
+        // permissions at the end.
         let mode = if replaced.is_some() {
             0o600
         } else {
@@ -118,8 +120,9 @@ impl Destination {
         }
     }
 
-    /// The next bytes to write from `done` on. A file keeps its holes, a pipe needs every byte.
-    fn next_data(&self, reader: &Reader, done: u64) -> Range<u64> {
+    /// Returns the next range to write at or after `done`. Holes are skipped for a file, but not
+    /// for a pipe.
+    fn next_data(&self, reader: &FileReader, done: u64) -> Range<u64> {
         let size = reader.size();
         if self.target.is_none() {
             return done..size;
@@ -128,7 +131,7 @@ impl Destination {
         start..reader.seek(start, Seek::Hole).unwrap_or(size)
     }
 
-    /// Writes `pieces` at `at`; returns the end.
+    /// Writes `pieces` at offset `at` and returns the end offset.
     fn write(file: &File, is_file: bool, pieces: &[Bytes], mut at: u64) -> io::Result<u64> {
         for piece in pieces {
             if is_file {
@@ -141,8 +144,8 @@ impl Destination {
         Ok(at)
     }
 
-    /// The work that completes the file, which has `size` bytes. It leaves `self` to the caller, which removes the
-    /// temporary file even if the user interrupts while a large file is synced.
+    /// Returns a closure that finalizes the file at `size` bytes. The caller keeps `self`, so that
+    /// the temporary file is removed even if the download is interrupted during a long fsync.
     fn completion(&self, size: u64) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
         let file = self.file.clone();
         let path = self.path.clone();
@@ -160,35 +163,36 @@ impl Destination {
             file.set_len(size)
                 .map_err(|e| local("writing", &path, &e))?;
             if let Some(replaced) = &replaced {
-                keep_access(&file, replaced)
-                    .map_err(|e| local("setting the permissions of", &path, &e))?;
+                copy_ownership_and_mode(&file, replaced)
+                    .map_err(|e| local("set the permissions of", &path, &e))?;
             }
             file.sync_all().map_err(|e| local("syncing", &path, &e))?;
-            durable::rename(&path, &target).map_err(|e| local("renaming to", &target, &e))
+            atomic_file::rename(&path, &target).map_err(|e| local("rename the download to", &target, &e))
         }
     }
 }
 
 /// Gives `file` the owner, group and permissions of the file that it replaces.
-fn keep_access(file: &File, replaced: &Metadata) -> io::Result<()> {
+fn copy_ownership_and_mode(file: &File, replaced: &Metadata) -> io::Result<()> {
     let own = file.metadata()?;
     let mut mode = replaced.mode() & MODE_BITS;
     if own.gid() != replaced.gid() && fchown(file, None, Some(replaced.gid())).is_err() {
-        // What the old group was allowed must not go to another one.
+        // Do not grant the old group's permissions to a different group.
         mode &= !0o070;
     }
     if own.uid() != replaced.uid() {
-        // Only root can give files away. Those of others belong to the user who replaces them.
+        // Only root can change the owner. Otherwise the file belongs to the user who replaced it.
         let _ = fchown(file, Some(replaced.uid()), None);
     }
-    // On file systems without permissions, only their owner may set them, even to what they are.
+    // On file systems without permissions, even a no-op chmod fails for anyone but the mount's
+    // owner.
     if file.metadata()?.mode() & MODE_BITS != mode {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
     Ok(())
 }
 
-impl Drop for Destination {
+impl Drop for DownloadTarget {
     fn drop(&mut self) {
         if self.target.is_some() {
             // The download has failed already, and a second error would not help.
@@ -197,15 +201,18 @@ impl Drop for Destination {
     }
 }
 
-/// Downloads the file `remote` to `out`. The bytes are written to a temporary file beside it, which is synced and then
-/// renamed; a pipe or device gets them directly. Every chunk is verified. `progress(done, total)` counts bytes.
+/// Downloads the file `remote` to `out`, verifying every chunk. The data goes to a temporary file
+/// in the same directory, which is synced and renamed; a pipe or device is written directly.
+/// `progress(done, total)` counts bytes.
 ///
-/// An existing file keeps its owner and permissions, a new one gets those of `remote`, without what the umask forbids.
+/// An existing file keeps its owner and permissions. A new file gets the permissions of `remote`,
+/// subject to the umask.
 ///
 /// # Errors
-/// The local file cannot be written; the errors of [`Dfs::resolve`] and [`crate::Reader::read_at`].
+/// The local file cannot be written, or any error of [`Client::resolve`] and
+/// [`crate::FileReader::read_at`].
 pub async fn download(
-    dfs: &Dfs,
+    dfs: &Client,
     remote: &[u8],
     out: &Path,
     progress: impl Fn(u64, u64) + Send + Sync,
@@ -225,7 +232,7 @@ pub async fn download(
     let reader = dfs.open_reader(attr.ino).await?;
     let out = out.to_owned();
     let mode = attr.mode;
-    let mut destination = blocking(move || Destination::open(&out, mode)).await?;
+    let mut destination = blocking(move || DownloadTarget::open(&out, mode)).await?;
     let mut done = 0;
     let total = reader.size();
     progress(0, total);
@@ -240,7 +247,7 @@ pub async fn download(
             let file = destination.file.clone();
             let path = destination.path.clone();
             let write = move || {
-                Destination::write(&file, is_file, &pieces, done)
+                DownloadTarget::write(&file, is_file, &pieces, done)
                     .map_err(|e| local("writing", &path, &e))
             };
             done = blocking(write).await?;

@@ -1,12 +1,12 @@
-//! The manifest of an upload: a file with one JSON document per line. The first line describes the upload, each other
-//! one a stored chunk.
+//! The manifest of a resumable upload, in JSON Lines format. The first line describes the upload,
+//! and each further line one stored chunk.
 //!
-//! A line is appended and synced after each stored chunk, so that a crash loses at most the chunks in flight. An
-//! incomplete last line is ignored. Rejected: one JSON document that is rewritten after each chunk, since for a large
-//! file this writes more than the file itself.
+//! A line is appended and synced after each chunk, so a crash loses at most the chunks in flight. A
+//! torn last line is ignored. (Rewriting a single JSON document after each chunk would write more
+//! than the uploaded file itself.)
 //!
-//! Only a resumption needs the manifest. So an upload goes on if the manifest cannot be written: it may be what frees a
-//! full disk.
+//! The manifest is only needed to resume, so an upload continues if it cannot be written: the
+//! upload may be what frees a full disk.
 
 use std::{
     collections::HashMap,
@@ -23,13 +23,13 @@ use crate::Error;
 
 /// Version of the format. A manifest of another version is not resumed.
 const FORMAT_VERSION: u32 = 1;
-/// Largest part of a manifest that is read, bytes: twice what the largest file needs. Chunks listed after it are sent
-/// again.
+/// Maximum number of bytes read from a manifest: twice what the largest file needs. Chunks listed
+/// beyond it are uploaded again.
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 
 /// Source and target of the upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct ManifestHeader {
     pub(super) version: u32,
     /// Path of the local file. It may contain any bytes, so the manifest stores an escaped copy.
     #[serde(skip)]
@@ -40,15 +40,15 @@ pub(super) struct Head {
     pub(super) mtime_ns: i64,
     /// Inode number of the local file.
     pub(super) inode: u64,
-    /// Path from the root of the cluster, with bytes escaped that are not ASCII.
+    /// Path in the cluster, with non-ASCII bytes escaped.
     pub(super) remote: String,
     pub(super) cluster_id: String,
     pub(super) chunk_size: u32,
 }
 
-/// A stored chunk. Ids are hexadecimal, so that people can read them.
+/// A stored chunk. Ids are hexadecimal for readability.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Line {
+struct ManifestEntry {
     index: u64,
     file_id: String,
     chunk_id: String,
@@ -59,32 +59,32 @@ struct Line {
 
 /// An open manifest.
 #[derive(Debug)]
-pub(super) struct Manifest {
+pub(super) struct UploadManifest {
     path: PathBuf,
-    /// `None` once it could not be written.
+    /// `None` after a write error.
     file: Option<File>,
 }
 
-impl Head {
-    /// Signs that the local file has changed since `self` was written.
+impl ManifestHeader {
+    /// Describes how the local file has changed since `self` was written.
     fn changes(&self, now: &Self) -> Vec<String> {
         let mut changes = Vec::new();
         if self.size != now.size {
-            changes.push(format!("{} bytes, were {}", now.size, self.size));
+            changes.push(format!("size {} bytes, was {}", now.size, self.size));
         }
         if self.mtime_ns != now.mtime_ns {
-            changes.push("another modification time".to_owned());
+            changes.push("different modification time".to_owned());
         }
         if self.inode != now.inode {
-            changes.push("another inode".to_owned());
+            changes.push("different inode".to_owned());
         }
         changes
     }
 
-    /// Describes the upload of `local` to `remote`.
+    /// Describes the upload of `local_path` to `remote`.
     ///
     /// # Errors
-    /// The local file cannot be examined.
+    /// The local file's metadata cannot be read.
     pub(super) fn new(
         local_path: &Path,
         remote: &[u8],
@@ -126,7 +126,8 @@ pub fn path(dir: &Path, local: &Path, remote: &[u8]) -> PathBuf {
     dir.join(format!("upload-{hash}.json"))
 }
 
-/// Whether the manifest at `path` lists a stored chunk, so that its upload can be resumed.
+/// Returns whether the manifest at `path` lists at least one chunk, so that resuming would save
+/// work.
 #[must_use]
 pub fn lists_chunks(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| {
@@ -137,39 +138,39 @@ pub fn lists_chunks(path: &Path) -> bool {
     })
 }
 
-impl Manifest {
-    /// Opens the manifest at `path` for the upload that `head` describes. With `resume` it also returns the chunks that
-    /// an earlier run has stored, otherwise the upload starts from the beginning.
+impl UploadManifest {
+    /// Opens the manifest at `path` for the upload that `head` describes. With `resume`, also
+    /// returns the chunks that a previous run stored.
     ///
     /// # Errors
-    /// `WrongCluster` if the earlier run was an upload to another cluster, where it can still be resumed; the manifest
-    /// of the earlier run cannot be read.
-    pub(super) fn open(path: &Path, head: &Head, resume: bool) -> Result<(Self, Earlier), Error> {
-        let earlier = if resume {
+    /// The previous manifest cannot be read, or it belongs to another cluster (`WrongCluster`), in
+    /// which case it is left intact.
+    pub(super) fn open(path: &Path, head: &ManifestHeader, resume: bool) -> Result<(Self, ResumeState), Error> {
+        let previous = if resume {
             read(path, head)?
         } else {
-            Earlier::default()
+            ResumeState::default()
         };
-        let Earlier { stored, owners, .. } = &earlier;
+        let ResumeState { stored, owners, .. } = &previous;
         let write = || -> io::Result<File> {
             if let Some(dir) = path.parent() {
-                dfs_common::durable::create_dir_all(dir)?;
+                dfs_common::atomic_file::create_dir_all(dir)?;
             }
             let mut text = serde_json::to_vec(head)?;
             text.push(b'\n');
             for (index, chunk) in stored {
                 append(&mut text, *index, owners[&chunk.id], chunk)?;
             }
-            dfs_common::durable::write_file(path, &text)?;
+            dfs_common::atomic_file::write_file(path, &text)?;
             OpenOptions::new().append(true).open(path)
         };
-        let file = write().map_err(|error| give_up(path, &error)).ok();
+        let file = write().map_err(|error| warn_unwritable(path, &error)).ok();
         Ok((
             Self {
                 path: path.to_owned(),
                 file,
             },
-            earlier,
+            previous,
         ))
     }
 
@@ -183,8 +184,8 @@ impl Manifest {
             file.sync_data()
         };
         if let Err(error) = write() {
-            give_up(&self.path, &error);
-            // The last line may be incomplete, so no other one may follow it.
+            warn_unwritable(&self.path, &error);
+            // The last line may be torn, so nothing may be appended to it.
             self.file = None;
         }
     }
@@ -195,22 +196,23 @@ impl Manifest {
     /// The file cannot be removed.
     pub(super) fn remove(self) -> Result<(), Error> {
         match fs::remove_file(&self.path) {
-            // Another upload of the same file to the same name has finished first.
+            // A concurrent upload of the same file to the same name finished first.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            // The user has been warned about it.
+            // A warning has already been logged.
             Err(_) if self.file.is_none() => Ok(()),
-            removed => removed.map_err(|e| local("removing the manifest", &self.path, &e)),
+            removed => removed.map_err(|e| local("remove the manifest", &self.path, &e)),
         }
     }
 }
 
-fn give_up(path: &Path, error: &io::Error) {
+fn warn_unwritable(path: &Path, error: &io::Error) {
     let path = path.display();
-    tracing::warn!(%path, %error, "cannot write the manifest: if this upload is interrupted, --resume sends again what is stored from now on");
+    tracing::warn!(%path, %error, "cannot write the manifest; if this upload is interrupted, --resume will upload the \
+     remaining chunks again");
 }
 
 fn append(text: &mut Vec<u8>, index: u64, file_id: FileId, chunk: &ChunkRef) -> io::Result<()> {
-    let line = Line {
+    let line = ManifestEntry {
         index,
         file_id: file_id.to_string(),
         chunk_id: chunk.id.to_string(),
@@ -223,54 +225,53 @@ fn append(text: &mut Vec<u8>, index: u64, file_id: FileId, chunk: &ChunkRef) -> 
     Ok(())
 }
 
-/// State of an earlier, interrupted run.
+/// State recovered from an interrupted upload.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Earlier {
-    /// Chunks by index. The caller has to check whether they still exist, and whether the file still has the same
-    /// bytes.
+pub(super) struct ResumeState {
+    /// Chunks by index. The caller must check that they still exist and still match the local file.
     pub(super) stored: Vec<(u64, ChunkRef)>,
-    /// The pending versions for which these chunks were written. Their uploads may still be running.
+    /// The write lease under which each chunk was stored. Its upload may still be running.
     pub(super) owners: HashMap<ChunkId, FileId>,
-    /// A message for the user about resuming.
-    pub(super) remark: Option<String>,
+    /// A notice for the user about what could not be resumed.
+    pub(super) notice: Option<String>,
 }
 
-impl Earlier {
-    fn none(remark: String) -> Self {
+impl ResumeState {
+    fn none(notice: String) -> Self {
         Self {
-            remark: Some(remark),
+            notice: Some(notice),
             ..Self::default()
         }
     }
 }
 
-/// Reads the state of an earlier run. If a part is unreadable, its chunks count as not stored, and the remark says so.
-fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
+/// Reads the state of a previous run. Chunks in an unreadable part count as not stored.
+fn read(path: &Path, head: &ManifestHeader) -> Result<ResumeState, Error> {
     let shown = path.display();
-    let anew = |why: String| Ok(Earlier::none(format!("{why}; everything is sent")));
+    let restart = |why: String| Ok(ResumeState::none(format!("{why}; uploading the whole file")));
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return anew(format!(
-                "no interrupted upload of {} to this name is known ({shown})",
+            return restart(format!(
+                "found no interrupted upload of {} to this name ({shown})",
                 head.local.display()
             ));
         }
-        Err(error) => return Err(local("reading the manifest", path, &error)),
+        Err(error) => return Err(local("read the manifest", path, &error)),
     };
     let mut lines = BufReader::new(file.take(MANIFEST_BYTES_MAX)).lines();
     let first = match lines.next() {
         Some(Ok(first)) => first,
-        Some(Err(error)) => return anew(format!("the manifest {shown} cannot be read ({error})")),
-        None => return anew(format!("the manifest {shown} is empty")),
+        Some(Err(error)) => return restart(format!("the manifest {shown} cannot be read ({error})")),
+        None => return restart(format!("the manifest {shown} is empty")),
     };
-    let before: Head = match serde_json::from_str(&first) {
+    let before: ManifestHeader = match serde_json::from_str(&first) {
         Ok(before) => before,
-        Err(error) => return anew(format!("the manifest {shown} is damaged ({error})")),
+        Err(error) => return restart(format!("the manifest {shown} is corrupt ({error})")),
     };
     if before.version != FORMAT_VERSION {
-        return anew(format!(
-            "the manifest {shown} has version {}, known is {FORMAT_VERSION}",
+        return restart(format!(
+            "the manifest {shown} has version {}, expected {FORMAT_VERSION}",
             before.version
         ));
     }
@@ -284,8 +285,8 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
     if before.chunk_size != head.chunk_size
         || (&before.local_text, &before.remote) != (&head.local_text, &head.remote)
     {
-        return anew(format!(
-            "the manifest {shown} is of an upload of another file or chunk size"
+        return restart(format!(
+            "the manifest {shown} is for a different file or chunk size"
         ));
     }
     let mut stored = Vec::new();
@@ -295,22 +296,23 @@ fn read(path: &Path, head: &Head) -> Result<Earlier, Error> {
         stored.push((index, chunk));
     }
     let changes = before.changes(head);
-    let remark = (!changes.is_empty()).then(|| {
+    let notice = (!changes.is_empty()).then(|| {
         let name = head.local.display();
         format!(
-            "{name} changed since the interrupted upload ({}): only chunks with the same bytes are kept",
+            "{name} changed since the interrupted upload ({}): only unchanged chunks are \
+             reused",
             changes.join(", ")
         )
     });
-    Ok(Earlier {
+    Ok(ResumeState {
         stored,
         owners,
-        remark,
+        notice,
     })
 }
 
-fn parse(line: &str, head: &Head) -> Option<(u64, ChunkRef, FileId)> {
-    let line: Line = serde_json::from_str(line).ok()?;
+fn parse(line: &str, head: &ManifestHeader) -> Option<(u64, ChunkRef, FileId)> {
+    let line: ManifestEntry = serde_json::from_str(line).ok()?;
     let start = line.index.checked_mul(head.chunk_size.into())?;
     let expected = head.size.checked_sub(start)?.min(head.chunk_size.into());
     let chunk = ChunkRef {
@@ -335,44 +337,44 @@ mod tests {
         }
     }
 
-    fn setup() -> (tempfile::TempDir, PathBuf, Head) {
+    fn setup() -> (tempfile::TempDir, PathBuf, ManifestHeader) {
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join("f");
         fs::write(&source, vec![0; 250]).expect("write");
-        let (head, _) = Head::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
+        let (head, _) = ManifestHeader::new(&source, b"a b\xff", "c".into(), 100).expect("exists");
         let path = path(&dir.path().join("m"), &source, b"a b\xff");
         (dir, path, head)
     }
 
     #[test]
-    fn a_local_name_need_not_be_text() {
+    fn local_path_may_be_non_utf8() {
         use std::os::unix::ffi::OsStrExt as _;
         let dir = tempfile::tempdir().expect("tmp");
         let source = dir.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
         fs::write(&source, vec![0; 250]).expect("write");
-        let (head, _) = Head::new(&source, b"a", "c".into(), 100).expect("exists");
+        let (head, _) = ManifestHeader::new(&source, b"a", "c".into(), 100).expect("exists");
         let path = path(&dir.path().join("m"), &source, b"a");
-        let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let (manifest, earlier) = Manifest::open(&path, &head, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &head, true).expect("opens");
         assert_eq!(
-            (earlier.stored, earlier.remark),
+            (previous.stored, previous.notice),
             (vec![(0, chunk(1, 100))], None)
         );
-        fs::remove_file(&path).expect("another upload is done first");
+        fs::remove_file(&path).expect("another upload finishes first");
         manifest.remove().expect("removed already");
     }
 
     #[test]
-    fn a_torn_line_costs_one_chunk() {
+    fn torn_line_loses_one_chunk() {
         let (_dir, path, head) = setup();
-        let (mut manifest, before) = Manifest::open(&path, &head, true).expect("opens");
+        let (mut manifest, before) = UploadManifest::open(&path, &head, true).expect("opens");
         assert!(!lists_chunks(&path));
         assert!(
             before.stored.is_empty()
                 && before
-                    .remark
-                    .is_some_and(|remark| remark.contains("no interrupted upload"))
+                    .notice
+                    .is_some_and(|notice| notice.contains("no interrupted upload"))
         );
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(2, FileId([1; 16]), &chunk(2, 50));
@@ -380,15 +382,15 @@ mod tests {
         assert!(lists_chunks(&path));
         let text = fs::read(&path).expect("read");
         fs::write(&path, &text[..text.len() - 9]).expect("write");
-        let (manifest, earlier) = Manifest::open(&path, &head, true).expect("opens");
+        let (manifest, previous) = UploadManifest::open(&path, &head, true).expect("opens");
         assert_eq!(
-            (earlier.stored, earlier.remark),
+            (previous.stored, previous.notice),
             (vec![(0, chunk(1, 100)), (2, chunk(2, 50))], None)
         );
-        let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
-        assert_eq!(earlier.stored.len(), 2, "rewritten whole");
+        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        assert_eq!(previous.stored.len(), 2, "rewritten whole");
         assert_eq!(
-            earlier.owners,
+            previous.owners,
             [1, 2].map(|n| (ChunkId([n; 32]), FileId([1; 16]))).into(),
             "with their owners"
         );
@@ -396,9 +398,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_ends_the_manifest_and_nothing_else() {
+    fn full_disk_only_disables_manifest() {
         let (_dir, path, head) = setup();
-        let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         let file = manifest.file.replace(
             OpenOptions::new()
@@ -409,51 +411,51 @@ mod tests {
         manifest.add(1, FileId([1; 16]), &chunk(2, 100));
         assert!(manifest.file.is_none() && file.is_some());
         manifest.add(2, FileId([1; 16]), &chunk(3, 50));
-        let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
-        assert_eq!(earlier.stored, [(0, chunk(1, 100))]);
+        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+        assert_eq!(previous.stored, [(0, chunk(1, 100))]);
     }
 
     #[test]
-    fn a_changed_file_is_named() {
+    fn changed_file_is_reported() {
         let (_dir, path, head) = setup();
-        let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
         manifest.add(1, FileId([1; 16]), &chunk(1, 99));
-        let changed = Head {
+        let changed = ManifestHeader {
             mtime_ns: head.mtime_ns + 1,
             inode: 7,
             size: 260,
             ..head.clone()
         };
-        let (_, earlier) = Manifest::open(&path, &changed, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &changed, true).expect("opens");
         assert_eq!(
-            earlier.stored,
+            previous.stored,
             [(0, chunk(1, 100))],
-            "a chunk of a length that its slot cannot have ends the list"
+            "a chunk with an invalid length ends the list"
         );
-        let remark = earlier.remark.expect("it is told");
-        for word in ["260 bytes, were 250", "modification time", "another inode"] {
-            assert!(remark.contains(word), "{remark}");
+        let notice = previous.notice.expect("has a notice");
+        for word in ["size 260 bytes, was 250", "modification time", "different inode"] {
+            assert!(notice.contains(word), "{notice}");
         }
     }
 
     #[test]
-    fn another_cluster_is_refused_and_its_manifest_kept() {
+    fn manifest_of_another_cluster_is_rejected_and_kept() {
         let (_dir, path, head) = setup();
-        let (mut manifest, _) = Manifest::open(&path, &head, false).expect("opens");
+        let (mut manifest, _) = UploadManifest::open(&path, &head, false).expect("opens");
         manifest.add(0, FileId([1; 16]), &chunk(1, 100));
-        let elsewhere = Head {
+        let elsewhere = ManifestHeader {
             cluster_id: "d".into(),
             ..head.clone()
         };
-        let error = Manifest::open(&path, &elsewhere, true).expect_err("another cluster");
+        let error = UploadManifest::open(&path, &elsewhere, true).expect_err("another cluster");
         assert_eq!(error.code, ErrorCode::WrongCluster);
         assert!(
             error.message.contains("to cluster c, this is cluster d"),
             "{error}"
         );
         assert_eq!(
-            Manifest::open(&path, &head, true)
+            UploadManifest::open(&path, &head, true)
                 .expect("opens")
                 .1
                 .stored
@@ -463,28 +465,28 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_manifest_is_named_and_not_believed() {
+    fn corrupt_manifest_is_reported_and_ignored() {
         let (_dir, path, head) = setup();
         for (text, word) in [
             (&b""[..], "is empty"),
-            (b"{\"version\":1,\"loc", "is damaged"),
+            (b"{\"version\":1,\"loc", "is corrupt"),
             (b"\xff\xfe\n", "cannot be read"),
-            (b"[]\n", "is damaged"),
+            (b"[]\n", "is corrupt"),
         ] {
             fs::create_dir_all(path.parent().expect("a directory")).expect("made");
             fs::write(&path, text).expect("write");
-            let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
-            assert!(earlier.stored.is_empty());
-            let remark = earlier.remark.expect("it is told");
+            let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
+            assert!(previous.stored.is_empty());
+            let notice = previous.notice.expect("has a notice");
             assert!(
-                remark.contains(word) && remark.contains("everything is sent"),
-                "{remark}"
+                notice.contains(word) && notice.contains("uploading the whole file"),
+                "{notice}"
             );
         }
         drop(
-            Manifest::open(
+            UploadManifest::open(
                 &path,
-                &Head {
+                &ManifestHeader {
                     version: 9,
                     ..head.clone()
                 },
@@ -492,11 +494,11 @@ mod tests {
             )
             .expect("opens"),
         );
-        let (_, earlier) = Manifest::open(&path, &head, true).expect("opens");
+        let (_, previous) = UploadManifest::open(&path, &head, true).expect("opens");
         assert!(
-            earlier
-                .remark
-                .is_some_and(|remark| remark.contains("version 9"))
+            previous
+                .notice
+                .is_some_and(|notice| notice.contains("version 9"))
         );
     }
 }

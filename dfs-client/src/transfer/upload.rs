@@ -15,7 +15,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
     layout::{CHUNKS_MAX, chunk_count},
     name,
 };
@@ -25,92 +25,94 @@ use rustix::{fs::SeekFrom, io::Errno};
 
 use super::{
     blocking, local,
-    manifest::{self, Earlier, Head, Manifest},
+    manifest::{self, ResumeState, ManifestHeader, UploadManifest},
 };
 use crate::{
-    Created, Dfs, Error, NewFile,
-    cluster::{Session, metadata},
-    meta::attr,
+    CreatedFile, Client, Error, NewFile,
+    meta_client::{Session, metadata},
+    namespace::attr,
     write,
 };
 
-/// Chunks in one call.
+/// Maximum number of chunks per RPC.
 const STAT_MAX: usize = 1024;
-/// How often chunks of an earlier run may disappear during a resumed upload before it fails.
+/// Maximum attempts when reused chunks, or the file's name, disappear during the upload.
 const ROUNDS_MAX: u32 = 3;
 
 /// Result of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Uploaded {
-    /// Attributes of the published file.
+pub struct UploadSummary {
+    /// Attributes of the committed file.
     pub attr: Attr,
-    /// Chunks of an earlier run that were not sent again.
+    /// Number of chunks reused from a previous run.
     pub reused_chunks: u64,
     /// Bytes of the reused chunks.
     pub reused_bytes: u64,
-    /// Chunks that were sent. Holes are not.
+    /// Number of chunks sent, excluding holes.
     pub sent_chunks: u64,
     /// Bytes of the chunks that were sent.
     pub sent_bytes: u64,
-    /// Messages for the user: what could not be resumed and why, or that others have removed or replaced the file.
-    pub remarks: Vec<String>,
+    /// Notices for the user: what could not be resumed and why, or that another client removed or
+    /// replaced the file.
+    pub notices: Vec<String>,
 }
 
 /// An upload in progress.
-struct Upload<'a, P> {
-    dfs: &'a Dfs,
+struct FileUpload<'a, P> {
+    dfs: &'a Client,
     file: Arc<File>,
-    head: Head,
+    head: ManifestHeader,
     /// Path of the file from the root of the cluster.
     remote: &'a [u8],
     meta: std::fs::Metadata,
-    pending: Pending,
+    lease: UploadLease,
     attempts: AtomicU64,
     done: AtomicU64,
     /// Number of chunks that were sent, and their bytes.
     sent: (AtomicU64, AtomicU64),
-    /// Number of chunks of an earlier run that no longer match the local file.
+    /// Number of chunks from a previous run that no longer match the local file.
     changed: AtomicU64,
     progress: P,
 }
 
-/// A pending version of the file that has the name, or gets it with the publication.
-struct Pending {
+/// The write lease on the destination file.
+struct UploadLease {
     session: Arc<Session>,
     ino: InodeId,
     file_id: FileId,
-    /// Whether the file existed before. Others may then remove or replace it before it is published, and only the pending
-    /// version keeps its chunks.
-    has_existed: bool,
-    /// Whether the pending version has ended.
-    ended: AtomicBool,
+    /// Whether the file already existed. Another client may then remove or replace it before the
+    /// commit, in which case only the lease keeps its chunks alive.
+    existed: bool,
+    /// Whether the lease has been released.
+    released: AtomicBool,
 }
 
-/// Uploads the local file `local` to `remote`, a path from the root; missing directories are created. A manifest in
-/// `manifest_dir` lists the stored chunks, if it can be written there. With `resume`, chunks that an interrupted upload
-/// of the same content has stored are not sent again. `progress(done, total)` counts bytes.
+/// Uploads the file `local` to the absolute cluster path `remote`, creating missing directories.
+/// Stored chunks are listed in a manifest in `manifest_dir`, if that is writable. With `resume`,
+/// chunks stored by an interrupted upload are reused. `progress(done, total)` counts bytes.
 ///
-/// A chunk is reused only if enough storage nodes confirm that they have it, and if its SHA-256 matches the local file.
-/// So neither a wrong manifest nor a changed file can produce a wrong copy.
+/// A chunk is reused only if a write quorum of nodes confirms having it and its SHA-256 matches the
+/// local file, so neither a bad manifest nor a changed file can corrupt the result.
 ///
 /// # Errors
-/// The local file cannot be read, is not a regular file, or changed during the upload; `WrongCluster` if the manifest
-/// belongs to an upload to another cluster; the errors of [`crate::Writer::publish`].
+/// The local file is unreadable, is not a regular file, or changed during the upload;
+/// `WrongCluster` if the manifest belongs to another cluster; or any error of
+/// [`crate::FileWriter::commit`].
 pub async fn upload(
-    dfs: &Dfs,
+    dfs: &Client,
     local: &Path,
     remote: &[u8],
     manifest_dir: &Path,
     resume: bool,
     progress: impl Fn(u64, u64) + Send + Sync,
-) -> Result<Uploaded, Error> {
-    dfs.shared.cluster.session().await?;
+) -> Result<UploadSummary, Error> {
+    dfs.inner.meta.session().await?;
     let cluster_id = dfs.cluster_id().to_string();
     let chunk_size = dfs.settings().chunk_size;
     let source = local.to_owned();
     let target = remote.to_vec();
     let dir = manifest_dir.to_owned();
-    let (file, head, meta, manifest, earlier) =
+    let (file, head, meta, manifest, previous) =
         blocking(move || open(&source, &target, &dir, cluster_id, chunk_size, resume)).await?;
     let count = chunk_count(head.size, chunk_size);
     if count > CHUNKS_MAX {
@@ -123,28 +125,28 @@ pub async fn upload(
             ),
         ));
     }
-    let pending = start(dfs, remote, &meta).await?;
-    let upload = Upload {
+    let lease = start(dfs, remote, &meta).await?;
+    let upload = FileUpload {
         dfs,
         file: Arc::new(file),
         head,
         remote,
         meta,
-        pending,
+        lease,
         attempts: AtomicU64::new(0),
         done: AtomicU64::new(0),
         sent: Default::default(),
         changed: AtomicU64::new(0),
         progress,
     };
-    let outcome = upload.run(earlier, manifest).await;
+    let outcome = upload.run(previous, manifest).await;
     if outcome.is_err() {
-        upload.end(&upload.pending).await;
+        upload.release_lease(&upload.lease).await;
     }
     outcome
 }
 
-type Opened = (File, Head, std::fs::Metadata, Manifest, Earlier);
+type UploadSource = (File, ManifestHeader, std::fs::Metadata, UploadManifest, ResumeState);
 
 fn open(
     source: &Path,
@@ -153,8 +155,8 @@ fn open(
     cluster_id: String,
     chunk_size: u32,
     resume: bool,
-) -> Result<Opened, Error> {
-    let (head, meta) = Head::new(source, target, cluster_id, chunk_size)?;
+) -> Result<UploadSource, Error> {
+    let (head, meta) = ManifestHeader::new(source, target, cluster_id, chunk_size)?;
     if !meta.is_file() {
         let code = if meta.is_dir() {
             ErrorCode::IsDirectory
@@ -169,14 +171,13 @@ fn open(
     let file = File::open(&head.local).map_err(|e| local("opening", &head.local, &e))?;
     check_end(&file, &head)?;
     let path: PathBuf = manifest::path(dir, &head.local, target);
-    let (manifest, earlier) = Manifest::open(&path, &head, resume)?;
-    Ok((file, head, meta, manifest, earlier))
+    let (manifest, previous) = UploadManifest::open(&path, &head, resume)?;
+    Ok((file, head, meta, manifest, previous))
 }
 
-/// Refuses files that are longer than their size says, like those in /proc, which the kernel generates on each read.
-/// Rejected: reading such a file to its end, since its content may differ each time, so that no chunk could be checked
-/// or resumed.
-fn check_end(file: &File, head: &Head) -> Result<(), Error> {
+/// Rejects files that are longer than their reported size, such as those in /proc. Their content
+/// may differ on every read, so chunks could be neither verified nor resumed.
+fn check_end(file: &File, head: &ManifestHeader) -> Result<(), Error> {
     let more = file
         .read_at(&mut [0], head.size)
         .map_err(|e| local("reading", &head.local, &e))?;
@@ -191,8 +192,8 @@ fn check_end(file: &File, head: &Head) -> Result<(), Error> {
     Err(Error::local(ErrorCode::InvalidArgument, message))
 }
 
-/// Creates the missing directories, and opens a pending version of the file.
-async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pending, Error> {
+/// Creates missing directories and acquires a write lease on the file.
+async fn start(dfs: &Client, remote: &[u8], meta: &std::fs::Metadata) -> Result<UploadLease, Error> {
     let bad =
         |code: ErrorCode| Error::new(code, format!("path \"{}\": {code}", remote.escape_ascii()));
     let parts = name::split(remote).map_err(bad)?;
@@ -201,7 +202,7 @@ async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pen
         .ok_or_else(|| bad(ErrorCode::IsDirectory))?;
     let mut parent = InodeId::ROOT;
     for dir in dirs {
-        parent = enter(dfs, parent, dir, meta).await?;
+        parent = lookup_or_mkdir(dfs, parent, dir, meta).await?;
     }
     let file = NewFile {
         mode: meta.mode() & 0o7777,
@@ -209,7 +210,7 @@ async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pen
         gid: meta.gid(),
         exclusive: false,
     };
-    let Created {
+    let CreatedFile {
         attr: found,
         file_id,
         session,
@@ -222,37 +223,37 @@ async fn start(dfs: &Dfs, remote: &[u8], meta: &std::fs::Metadata) -> Result<Pen
             ErrorCode::AlreadyExists
         }));
     }
-    let pending = |session, file_id, has_existed| {
-        let ended = AtomicBool::new(false);
-        Pending {
+    let lease = |session, file_id, existed| {
+        let released = AtomicBool::new(false);
+        UploadLease {
             session,
             ino: found.ino,
             file_id,
-            has_existed,
-            ended,
+            existed,
+            released,
         }
     };
     if let Some(file_id) = file_id {
-        let current = dfs.shared.cluster.session().await?;
+        let current = dfs.inner.meta.session().await?;
         if current.id != session {
             return Err(bad(ErrorCode::SessionExpired));
         }
-        return Ok(pending(current, file_id, false));
+        return Ok(lease(current, file_id, false));
     }
-    let op = |draw| {
+    let op = |nonce| {
         Op::OpenWrite(v1::OpenWrite {
             ino: found.ino.0,
-            draw,
+            nonce: nonce,
         })
     };
-    let what = format!("replacing \"{}\"", remote.escape_ascii());
-    let (_, opened) = dfs.shared.cluster.open_pending(None, what, op).await?;
+    let operation = format!("replacing \"{}\"", remote.escape_ascii());
+    let (_, opened) = dfs.inner.meta.acquire_lease(None, operation, op).await?;
     let (session, file_id) = opened.claim_one()?;
-    Ok(pending(session, file_id, true))
+    Ok(lease(session, file_id, true))
 }
 
-async fn enter(
-    dfs: &Dfs,
+async fn lookup_or_mkdir(
+    dfs: &Client,
     parent: InodeId,
     dir: &[u8],
     meta: &std::fs::Metadata,
@@ -276,14 +277,15 @@ async fn enter(
     Ok(found.ino)
 }
 
-/// Claims `chunks` for the version `own`, and for those of `owners`. If the earlier upload is still running, it has not
-/// claimed them itself, and they would be deleted with this one if it is interrupted.
+/// Builds replica acks that attach `chunks` to the lease `own` and to their original leases in
+/// `owners`. If the previous upload is still running, it has not attached them itself, and they
+/// would be deleted if this upload were interrupted.
 fn claims<'a>(
     chunks: impl Iterator<Item = &'a ChunkRef>,
     owners: &HashMap<ChunkId, FileId>,
     own: FileId,
-) -> Vec<v1::ChunkReceipt> {
-    let claim = |chunk: &ChunkRef, version: FileId| v1::ChunkReceipt {
+) -> Vec<v1::ReplicaAck> {
+    let claim = |chunk: &ChunkRef, version: FileId| v1::ReplicaAck {
         chunk_id: convert::id_bytes(chunk.id.as_bytes()),
         length: chunk.length,
         sha256: convert::id_bytes(&chunk.sha256),
@@ -300,7 +302,7 @@ fn claims<'a>(
         .collect()
 }
 
-/// Whether the file has no data in `range`. File systems that do not know holes report everything as data.
+/// Returns whether `range` is a hole. File systems without hole support report everything as data.
 fn is_hole(file: &File, range: &Range<u64>) -> bool {
     match rustix::fs::seek(file, SeekFrom::Data(range.start)) {
         Ok(data) => data >= range.end,
@@ -309,14 +311,14 @@ fn is_hole(file: &File, range: &Range<u64>) -> bool {
     }
 }
 
-impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
-    async fn run(&self, earlier: Earlier, manifest: Manifest) -> Result<Uploaded, Error> {
-        let Earlier {
+impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
+    async fn run(&self, previous: ResumeState, manifest: UploadManifest) -> Result<UploadSummary, Error> {
+        let ResumeState {
             stored,
             owners,
-            remark,
-        } = earlier;
-        let mut remarks: Vec<String> = remark.into_iter().collect();
+            notice,
+        } = previous;
+        let mut notices: Vec<String> = notice.into_iter().collect();
         let noted = stored
             .iter()
             .map(|(index, _)| index)
@@ -327,56 +329,59 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             self.present(stored.into_iter().collect()).await?;
         if reused.len() < noted {
             let gone = noted - reused.len();
-            remarks
-                .push(format!("{gone} of {noted} chunks of the earlier upload no longer exist: they were sent again"));
+            notices
+                .push(format!("{gone} of {noted} chunks of the previous upload no longer exist and were \
+                 uploaded again"));
         }
-        self.keep(&reused, &owners).await?;
-        // The process that sent these chunks may still be alive and publish them. So chunks that this upload has
-        // claimed but does not use must not be deleted at once.
-        let has_named = !reused.is_empty();
+        self.claim_reused(&reused, &owners).await?;
+        // The process that stored these chunks may still be alive and commit them, so chunks that
+        // this upload claimed but does not use must not be deleted immediately.
+        let has_claimed_chunks = !reused.is_empty();
         let mut chunks = reused.clone();
         self.advance(chunks.values().map(|chunk| u64::from(chunk.length)).sum());
-        // What others do with the file once it has been published under a name is their business.
+        // Once the file has been committed under its name, a later removal by another client is
+        // legitimate.
         let mut had_name = false;
         for _ in 0..ROUNDS_MAX {
             self.send_missing(&mut chunks, &mut reused, &manifest)
                 .await?;
-            // Chunks of an ended session are deleted after a while. Nothing is published unless all of them still
-            // exist.
-            if !self.look_again(&mut chunks, &mut reused).await? {
+            // Chunks of an expired session are deleted after a grace period. Commit only if all of
+            // them still exist.
+            if !self.recheck_reused(&mut chunks, &mut reused).await? {
                 continue;
             }
             self.check_unchanged().await?;
-            let is_done = !has_named && !self.pending.has_existed;
-            let attr = match self.commit(&self.pending, &chunks, is_done).await {
-                // The chunks exist, but the cluster is about to delete them.
+            let is_done = !has_claimed_chunks && !self.lease.existed;
+            let attr = match self.commit(&self.lease, &chunks, is_done).await {
+                // The chunks exist but are pending delete.
                 Err(error) if error.code == ErrorCode::InvalidArgument && !reused.is_empty() => {
-                    tracing::info!(%error, "the chunks of the earlier upload cannot be used; sending them again");
+                    tracing::info!(%error, "cannot reuse the chunks of the previous upload; uploading them again");
                     std::mem::take(&mut reused)
                         .keys()
                         .for_each(|index| drop(chunks.remove(index)));
                     continue;
                 }
-                // Others have published a file under the name. A new file replaces that only if it has content.
+                // Another client committed a file under this name, and a new file replaces it only
+                // if it is not empty.
                 Err(error) if error.code == ErrorCode::AlreadyExists && self.head.size == 0 => {
-                    self.end(&self.pending).await;
-                    let attr = self.publish_again(&chunks, &mut remarks).await?;
+                    self.release_lease(&self.lease).await;
+                    let attr = self.recommit(&chunks, &mut notices).await?;
                     self.finish(manifest).await?;
-                    return Ok(self.uploaded(attr, &reused, remarks));
+                    return Ok(self.summary(attr, &reused, notices));
                 }
-                published => published?,
+                committed => committed?,
             };
             had_name |= attr.nlink > 0;
-            // Their deletion may have begun during the publication.
-            if self.look_again(&mut chunks, &mut reused).await? {
-                crash::point(Point::UploadPublished);
+            // Garbage collection of reused chunks may have started during the commit.
+            if self.recheck_reused(&mut chunks, &mut reused).await? {
+                failpoint::hit(Failpoint::UploadCommitted);
                 let attr = if had_name {
                     attr
                 } else {
-                    self.publish_again(&chunks, &mut remarks).await?
+                    self.recommit(&chunks, &mut notices).await?
                 };
                 self.finish(manifest).await?;
-                return Ok(self.uploaded(attr, &reused, remarks));
+                return Ok(self.summary(attr, &reused, notices));
             }
         }
         Err(Error::new(
@@ -385,22 +390,23 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         ))
     }
 
-    /// Publishes the same chunks once more, under the path, because the file had no name when it was published: others
-    /// have removed or replaced it during the upload. Returns the attributes of the file that has the name.
-    async fn publish_again(
+    /// Commits the same chunks again under the destination path, because another client removed or
+    /// replaced the file during the upload. Returns the attributes of the new file.
+    async fn recommit(
         &self,
         chunks: &BTreeMap<u64, ChunkRef>,
-        remarks: &mut Vec<String>,
+        notices: &mut Vec<String>,
     ) -> Result<Attr, Error> {
         let remote = &self.head.remote;
         for _ in 0..ROUNDS_MAX {
             let again = start(self.dfs, self.remote, &self.meta).await?;
-            let published = self.commit(&again, chunks, true).await;
-            self.end(&again).await;
-            let attr = published?;
+            let committed = self.commit(&again, chunks, true).await;
+            self.release_lease(&again).await;
+            let attr = committed?;
             if attr.nlink > 0 {
-                remarks
-                    .push(format!("others removed or replaced \"{remote}\" during the upload: it was published again"));
+                notices
+                    .push(format!("another client removed or replaced \"{remote}\" during the upload, so it \
+                     was committed again"));
                 return Ok(attr);
             }
         }
@@ -410,27 +416,26 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         Err(Error::new(ErrorCode::Io, message))
     }
 
-    /// Assigns the chunks of the earlier run to this upload. Otherwise the metadata would delete them after a while,
-    /// like those of any writer that is gone.
-    async fn keep(
+    /// Attaches the reused chunks to this upload's lease, so that they are not garbage-collected.
+    async fn claim_reused(
         &self,
         reused: &BTreeMap<u64, ChunkRef>,
         owners: &HashMap<ChunkId, FileId>,
     ) -> Result<(), Error> {
-        let receipts = claims(reused.values(), owners, self.pending.file_id);
-        let what = || format!("resuming the upload of \"{}\"", self.head.remote);
-        for receipts in receipts.chunks(STAT_MAX) {
+        let acks = claims(reused.values(), owners, self.lease.file_id);
+        let operation = || format!("resume the upload of \"{}\"", self.head.remote);
+        for acks in acks.chunks(STAT_MAX) {
             let request = v1::CommitChunkRequest {
-                receipts: receipts.to_vec(),
+                acks: acks.to_vec(),
             };
             let keep = |c, q| async move { metadata(c).commit_chunk(q).await };
-            self.dfs.shared.cluster.call(&what, request, keep).await?;
+            self.dfs.inner.meta.call(&operation, request, keep).await?;
         }
         Ok(())
     }
 
-    /// Removes the chunks of the earlier run that no longer exist from both maps. Returns whether there were none.
-    async fn look_again(
+    /// Removes reused chunks that no longer exist from both maps. Returns whether all still exist.
+    async fn recheck_reused(
         &self,
         chunks: &mut BTreeMap<u64, ChunkRef>,
         reused: &mut BTreeMap<u64, ChunkRef>,
@@ -443,32 +448,33 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         if gone > 0 {
             tracing::info!(
                 chunks = gone,
-                "chunks of the earlier upload were collected meanwhile; sending them again"
+                "chunks of the previous upload were garbage-collected; uploading them again"
             );
         }
         Ok(gone == 0)
     }
 
-    fn uploaded(
+    fn summary(
         &self,
         attr: Attr,
         reused: &BTreeMap<u64, ChunkRef>,
-        mut remarks: Vec<String>,
-    ) -> Uploaded {
+        mut notices: Vec<String>,
+    ) -> UploadSummary {
         let changed = self.changed.load(Ordering::Relaxed);
         if changed > 0 {
             let name = self.head.local.display();
-            remarks.push(format!(
-                "{changed} chunks of {name} have other bytes than in the earlier upload: they were sent again"
+            notices.push(format!(
+                "{changed} chunks of {name} changed since the previous upload and were \
+                 uploaded again"
             ));
         }
-        Uploaded {
+        UploadSummary {
             attr,
             reused_chunks: reused.len() as u64,
             reused_bytes: reused.values().map(|chunk| u64::from(chunk.length)).sum(),
             sent_chunks: self.sent.0.load(Ordering::Relaxed),
             sent_bytes: self.sent.1.load(Ordering::Relaxed),
-            remarks,
+            notices,
         }
     }
 
@@ -481,15 +487,15 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         &self,
         chunks: &mut BTreeMap<u64, ChunkRef>,
         reused: &mut BTreeMap<u64, ChunkRef>,
-        manifest: &Arc<parking_lot::Mutex<Manifest>>,
+        manifest: &Arc<parking_lot::Mutex<UploadManifest>>,
     ) -> Result<(), Error> {
         let count = chunk_count(self.head.size, self.head.chunk_size);
-        let earlier = reused.clone();
+        let previous = reused.clone();
         let work =
-            (0..count).filter(|index| !chunks.contains_key(index) || earlier.contains_key(index));
+            (0..count).filter(|index| !chunks.contains_key(index) || previous.contains_key(index));
         let parallel = self.dfs.options().parallel_uploads.max(1);
         let sent: Vec<(u64, Option<ChunkRef>)> = stream::iter(work.collect::<Vec<_>>())
-            .map(|index| self.send(index, earlier.get(&index), manifest))
+            .map(|index| self.send(index, previous.get(&index), manifest))
             .buffer_unordered(parallel)
             .try_collect()
             .await?;
@@ -502,15 +508,16 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         Ok(())
     }
 
-    /// Sends a chunk, unless it is a hole; returns `None` if `earlier` already contains the same bytes.
+    /// Uploads a chunk unless it is a hole. Returns `None` if the previous run stored the same
+    /// data.
     async fn send(
         &self,
         index: u64,
-        earlier: Option<&ChunkRef>,
-        manifest: &Arc<parking_lot::Mutex<Manifest>>,
+        previous: Option<&ChunkRef>,
+        manifest: &Arc<parking_lot::Mutex<UploadManifest>>,
     ) -> Result<(u64, Option<ChunkRef>), Error> {
-        let shared = &self.dfs.shared;
-        if self.pending.session.is_lost() {
+        let shared = &self.dfs.inner;
+        if self.lease.session.is_lost() {
             let message = format!(
                 "the upload of \"{}\" lost contact with the cluster for too long: the stored chunks are kept for a while; upload again with --resume",
                 self.head.remote
@@ -519,21 +526,22 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         }
         let _grant = match shared.budget.try_write(self.head.chunk_size.into()) {
             Some(grant) => grant,
-            // Each upload may always send one chunk, even without memory in the budget.
+            // Each upload may send one chunk beyond the memory budget, so that it always makes
+            // progress.
             None if self.done.load(Ordering::Relaxed) == 0 => {
                 shared.budget.forced(self.head.chunk_size.into())
             }
             None => shared.budget.write(self.head.chunk_size.into()).await,
         };
         let Some(data) = self.read(index).await? else {
-            if earlier.is_none() {
+            if previous.is_none() {
                 let slot = self.slot(index);
                 self.advance(slot.end - slot.start);
             }
             return Ok((index, Some(ChunkRef::HOLE)));
         };
-        if let Some(earlier) = earlier {
-            let expected = earlier.sha256;
+        if let Some(previous) = previous {
+            let expected = previous.sha256;
             let data = data.clone();
             if blocking(move || Ok(checksum::sha256(&data) == expected)).await? {
                 return Ok((index, None));
@@ -541,26 +549,26 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             self.changed.fetch_add(1, Ordering::Relaxed);
         }
         let chunk =
-            write::store(shared, self.pending.file_id, index, &self.attempts, &data).await?;
+            write::store(shared, self.lease.file_id, index, &self.attempts, &data).await?;
         self.sent.0.fetch_add(1, Ordering::Relaxed);
         self.sent.1.fetch_add(data.len() as u64, Ordering::Relaxed);
         let manifest = manifest.clone();
         let noted = chunk.clone();
-        let file_id = self.pending.file_id;
-        crash::point(Point::UploadStored);
+        let file_id = self.lease.file_id;
+        failpoint::hit(Failpoint::UploadStored);
         blocking(move || {
             manifest.lock().add(index, file_id, &noted);
             Ok(())
         })
         .await?;
-        crash::point(Point::UploadNoted);
-        if earlier.is_none() {
+        failpoint::hit(Failpoint::UploadRecorded);
+        if previous.is_none() {
             self.advance(data.len() as u64);
         }
         Ok((index, Some(chunk)))
     }
 
-    /// The bytes of the file that belong to a chunk.
+    /// Returns the byte range of chunk `index` in the file.
     fn slot(&self, index: u64) -> Range<u64> {
         let start = index * u64::from(self.head.chunk_size);
         start..self.head.size.min(start + u64::from(self.head.chunk_size))
@@ -588,7 +596,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         .await
     }
 
-    /// Fails if the local file has changed during the upload, because the upload would be a mixture.
+    /// Fails if the local file changed during the upload, because the result would mix old and new
+    /// content.
     async fn check_unchanged(&self) -> Result<(), Error> {
         let file = self.file.clone();
         let head = self.head.clone();
@@ -613,7 +622,7 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
 
     async fn commit(
         &self,
-        pending: &Pending,
+        lease: &UploadLease,
         chunks: &BTreeMap<u64, ChunkRef>,
         done: bool,
     ) -> Result<Attr, Error> {
@@ -627,28 +636,28 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
                 .map(|(index, chunk)| Ok((*index, chunk.into()))),
         )?;
         let op = Op::CommitFile(v1::CommitFile {
-            file_id: convert::id_bytes(pending.file_id.as_bytes()),
+            file_id: convert::id_bytes(lease.file_id.as_bytes()),
             size: self.head.size,
             chunks: rows.into_iter().map(|(_, chunk)| chunk).collect(),
-            set: Some(convert::set_attr_to_wire(pending.ino, &set)),
-            done,
+            attrs: Some(convert::set_attr_to_wire(lease.ino, &set)),
+            release_lease: done,
         });
-        let what = format!("publishing \"{}\"", self.head.remote);
-        let answer = self
+        let operation = format!("publishing \"{}\"", self.head.remote);
+        let response = self
             .dfs
-            .shared
-            .cluster
-            .mutate_in(&pending.session, what, op)
+            .inner
+            .meta
+            .mutate_in(&lease.session, operation, op)
             .await?;
-        let published = attr(answer.attr)?;
-        // The cluster keeps a file without a name until its writer ends.
-        pending
-            .ended
-            .store(done && published.nlink > 0, Ordering::Relaxed);
-        Ok(published)
+        let committed = attr(response.attr)?;
+        // The cluster keeps an unlinked file until its write lease is released.
+        lease
+            .released
+            .store(done && committed.nlink > 0, Ordering::Relaxed);
+        Ok(committed)
     }
 
-    /// The chunks that enough storage nodes still have, with these nodes as replicas.
+    /// Returns the chunks that a write quorum of nodes still has, with their replica lists updated.
     async fn present(
         &self,
         chunks: BTreeMap<u64, ChunkRef>,
@@ -663,14 +672,14 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
                 by_node.entry(node.0).or_default().push(*index);
             }
         }
-        let ask = async |node: &v1::NodeStatus, indices: &[u64]| {
+        let rpc = async |node: &v1::NodeStatus, indices: &[u64]| {
             let mut found = Vec::new();
             for part in indices.chunks(STAT_MAX) {
                 let ids = part
                     .iter()
                     .map(|index| convert::id_bytes(chunks[index].id.as_bytes()))
                     .collect();
-                // A node that does not answer counts as a node without the chunks.
+                // An unresponsive node counts as not having the chunks.
                 let Ok(present) = self.dfs.stat_chunks(&node.address, ids).await else {
                     break;
                 };
@@ -683,17 +692,17 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
             }
             (node.node_id, found)
         };
-        let holders = status
+        let queries = status
             .nodes
             .iter()
-            .filter_map(|node| Some(ask(node, by_node.get(&node.node_id)?)));
+            .filter_map(|node| Some(rpc(node, by_node.get(&node.node_id)?)));
         let mut has: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-        for (node, found) in future::join_all(holders).await {
+        for (node, found) in future::join_all(queries).await {
             found
                 .into_iter()
                 .for_each(|index| has.entry(index).or_default().push(node));
         }
-        // The one of the session may have changed since.
+        // The write quorum may have changed since the session was opened.
         let quorum = status
             .detector
             .as_ref()
@@ -707,8 +716,8 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         Ok(kept.collect())
     }
 
-    async fn finish(&self, manifest: Arc<parking_lot::Mutex<Manifest>>) -> Result<(), Error> {
-        self.end(&self.pending).await;
+    async fn finish(&self, manifest: Arc<parking_lot::Mutex<UploadManifest>>) -> Result<(), Error> {
+        self.release_lease(&self.lease).await;
         match Arc::try_unwrap(manifest).map(parking_lot::Mutex::into_inner) {
             Ok(manifest) => blocking(move || manifest.remove()).await,
             // Unreachable: all tasks that shared the manifest have ended.
@@ -719,26 +728,26 @@ impl<P: Fn(u64, u64) + Send + Sync> Upload<'_, P> {
         }
     }
 
-    /// Ends a pending version, unless the commit has done so.
-    async fn end(&self, pending: &Pending) {
-        if pending.ended.swap(true, Ordering::Relaxed) {
+    /// Releases a write lease, unless the commit has already done so.
+    async fn release_lease(&self, lease: &UploadLease) {
+        if lease.released.swap(true, Ordering::Relaxed) {
             return;
         }
         // The stored chunks are kept for the next attempt, which finds them in the manifest.
-        let file_id = convert::id_bytes(pending.file_id.as_bytes());
+        let file_id = convert::id_bytes(lease.file_id.as_bytes());
         let op = Op::AbortFile(v1::AbortFile {
             file_id,
             keep_chunks: true,
         });
-        let what = format!("ending the pending version of inode {}", pending.ino);
+        let operation = format!("release the write lease on inode {}", lease.ino);
         if let Err(error) = self
             .dfs
-            .shared
-            .cluster
-            .mutate_in(&pending.session, what, op)
+            .inner
+            .meta
+            .mutate_in(&lease.session, operation, op)
             .await
         {
-            tracing::debug!(%error, "left to the end of the session");
+            tracing::debug!(%error, "write lease will be released when the session ends");
         }
     }
 }
@@ -748,7 +757,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_claimed_for_the_earlier_upload_too() {
+    fn chunks_are_also_claimed_for_previous_upload() {
         let chunk = |n: u8| ChunkRef {
             id: ChunkId([n; 32]),
             length: 1,
@@ -756,10 +765,10 @@ mod tests {
             ..ChunkRef::HOLE
         };
         let own = FileId([1; 16]);
-        let earlier = FileId([2; 16]);
+        let previous = FileId([2; 16]);
         let claims = claims(
             [chunk(1), chunk(2)].iter(),
-            &HashMap::from([(chunk(2).id, earlier)]),
+            &HashMap::from([(chunk(2).id, previous)]),
             own,
         );
         let claimed: Vec<_> = claims

@@ -58,12 +58,12 @@ impl BufferPool {
 
 /// The bytes of a chunk that is being written, covered by a grant of the budget.
 #[derive(Clone, Debug)]
-pub(crate) struct Buffer {
-    inner: Arc<Inner>,
+pub(crate) struct ChunkBuffer {
+    inner: Arc<BufferInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct BufferInner {
     bytes: Vec<u8>,
     grant: Grant,
     pool: Arc<BufferPool>,
@@ -78,11 +78,11 @@ pub(crate) fn step(len: usize, chunk_size: usize) -> usize {
         .min(chunk_size)
 }
 
-impl Buffer {
+impl ChunkBuffer {
     /// An empty buffer for at least `capacity` bytes; `grant` covers them.
     pub(crate) fn new(pool: &Arc<BufferPool>, capacity: usize, grant: Grant) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(BufferInner {
                 bytes: pool.take(capacity),
                 grant,
                 pool: pool.clone(),
@@ -104,7 +104,7 @@ impl Buffer {
 
     /// The bytes without a copy, for a reader or a transfer. The buffer cannot change while they are in use.
     pub(crate) fn bytes(&self) -> Bytes {
-        Bytes::from_owner(Shared(self.inner.clone()))
+        Bytes::from_owner(SharedBuffer(self.inner.clone()))
     }
 
     /// Whether nobody else uses the bytes.
@@ -155,15 +155,15 @@ impl Buffer {
     }
 }
 
-impl Drop for Inner {
+impl Drop for BufferInner {
     fn drop(&mut self) {
         self.pool.give(std::mem::take(&mut self.bytes));
     }
 }
 
-struct Shared(Arc<Inner>);
+struct SharedBuffer(Arc<BufferInner>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for SharedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0.bytes
     }
@@ -179,7 +179,7 @@ pub(crate) struct TailCache {
 
 #[derive(Debug)]
 struct Tails {
-    map: LruCache<ChunkId, Buffer>,
+    map: LruCache<ChunkId, ChunkBuffer>,
     bytes: u64,
 }
 
@@ -199,7 +199,7 @@ impl TailCache {
     }
 
     /// Adds the bytes of a stored chunk. From now on their memory counts against this cache and not against the budget.
-    pub(crate) fn put(&self, budget: &Arc<Budget>, id: ChunkId, mut buffer: Buffer) {
+    pub(crate) fn put(&self, budget: &Arc<Budget>, id: ChunkId, mut buffer: ChunkBuffer) {
         let Some(inner) = Arc::get_mut(&mut buffer.inner) else {
             return;
         };
@@ -224,7 +224,7 @@ impl TailCache {
         &self,
         id: ChunkId,
         grant: impl FnOnce(u64) -> Option<Grant>,
-    ) -> Option<Buffer> {
+    ) -> Option<ChunkBuffer> {
         let mut tails = self.lock();
         let size = tails.map.peek(&id)?.capacity() as u64;
         let grant = grant(size)?;
@@ -248,10 +248,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_fill_gaps_and_respect_lookers() {
+    fn writes_fill_gaps_and_fail_while_shared() {
         let budget = Budget::new(1 << 20);
         let pool = BufferPool::new(8 << 20);
-        let mut buffer = Buffer::new(&pool, 4096, budget.forced(4096));
+        let mut buffer = ChunkBuffer::new(&pool, 4096, budget.forced(4096));
         assert!(buffer.write(2, b"abc"));
         assert!(buffer.write(4, b"XY"));
         assert_eq!(buffer.as_slice(), b"\0\0abXY");
@@ -279,7 +279,7 @@ mod tests {
         let tails = TailCache::new(8192);
         let id = |n| ChunkId([n; 32]);
         for n in 0..3 {
-            let mut buffer = Buffer::new(&pool, 4096, budget.forced(4096));
+            let mut buffer = ChunkBuffer::new(&pool, 4096, budget.forced(4096));
             assert!(buffer.write(0, &[n]));
             tails.put(&budget, id(n), buffer);
         }

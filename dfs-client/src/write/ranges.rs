@@ -1,37 +1,37 @@
-//! Changes of ranges that transfer no data: chunks shared with another version, and holes.
+//! Range operations that transfer no data: sharing chunks with another version, and punching holes.
 
 use std::sync::atomic::Ordering;
 
 use dfs_common::{FileId, Layout};
 
 use super::{
-    Core, State,
+    WriterInner, WriterState,
     slot::{Slot, StoredChunk},
 };
 use crate::{
     Error,
-    cluster::Pin,
+    meta_client::VersionPin,
     read::{Seek, seek},
 };
 
 /// Versions from which unpublished chunks were taken over. Each is pinned until this file is published.
 #[derive(Debug, Default)]
-pub(super) struct Sources(Vec<(FileId, Pin)>);
+pub(super) struct SharedSources(Vec<(FileId, VersionPin)>);
 
-impl Sources {
-    pub(super) fn keep(&mut self, file_id: FileId, pin: impl FnOnce() -> Pin) {
+impl SharedSources {
+    pub(super) fn keep(&mut self, file_id: FileId, pin: impl FnOnce() -> VersionPin) {
         if self.0.iter().all(|(known, _)| *known != file_id) {
             self.0.push((file_id, pin()));
         }
     }
 
     /// The published version of this file keeps the chunks from now on.
-    pub(super) fn published(&mut self) {
+    pub(super) fn mark_committed(&mut self) {
         self.0.clear();
     }
 }
 
-impl Core {
+impl WriterInner {
     /// Takes over the chunks of `from` that fill whole slots of the range. Returns how many bytes they cover from the
     /// start of the range.
     pub(super) async fn share(
@@ -85,7 +85,7 @@ impl Core {
                 self.dirty.store(true, Ordering::Release);
                 state
                     .sources
-                    .keep(*file_id, || self.shared.cluster.sessions.pin(*file_id));
+                    .keep(*file_id, || self.shared.meta.sessions.pin(*file_id));
             }
             state.slots.set(target + done / slot_bytes, slot);
             done += covers;
@@ -126,7 +126,7 @@ impl Core {
 
     async fn zero_slot(
         &self,
-        state: &mut State,
+        state: &mut WriterState,
         index: u64,
         from: usize,
         until: usize,
@@ -148,14 +148,14 @@ impl Core {
     }
 
     /// Finds the next data or hole, in units of whole chunks.
-    pub(super) async fn seek(&self, offset: u64, what: Seek) -> Result<Option<u64>, Error> {
+    pub(super) async fn seek(&self, offset: u64, whence: Seek) -> Result<Option<u64>, Error> {
         let state = self.lock().await?;
         let is_hole = |index| matches!(state.slots.get(index), Slot::Hole);
         Ok(seek(
             self.size.load(Ordering::Acquire),
             self.chunk_size,
             offset,
-            what,
+            whence,
             is_hole,
         ))
     }

@@ -10,8 +10,8 @@ use dfs_common::{ChunkRef, FileId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
-use super::{buffer::Buffer, store};
-use crate::{Error, dfs::Shared};
+use super::{buffer::ChunkBuffer, upload};
+use crate::{Error, client::ClientInner};
 
 /// A publication lists all chunks of a file that has no more than this. The list is short, and if another writer has
 /// published something, it saves a second call.
@@ -28,7 +28,7 @@ pub(crate) enum Slot {
     /// Being filled.
     Open(Box<OpenChunk>),
     /// Being sent.
-    Sending(Arc<Upload>),
+    Sending(Arc<InflightUpload>),
 }
 
 /// A chunk on storage nodes.
@@ -42,7 +42,7 @@ pub(crate) struct StoredChunk {
 /// A chunk that is being filled.
 #[derive(Debug)]
 pub(crate) struct OpenChunk {
-    pub(crate) buffer: Buffer,
+    pub(crate) buffer: ChunkBuffer,
     /// A copy on storage nodes that the current version lists, if nothing was written since.
     pub(crate) copy: Option<ChunkRef>,
     /// Number of the last write to this chunk among all writes to the file. When memory is short, the chunk with the
@@ -52,29 +52,29 @@ pub(crate) struct OpenChunk {
 
 /// A chunk that is being sent to storage nodes.
 #[derive(Debug)]
-pub(crate) struct Upload {
+pub(crate) struct InflightUpload {
     /// Dropped once the chunk is stored.
-    bytes: Mutex<Option<Buffer>>,
+    bytes: Mutex<Option<ChunkBuffer>>,
     outcome: OnceLock<Result<ChunkRef, Error>>,
     done: Notify,
 }
 
 /// What an upload needs to know about its file.
-pub(crate) struct Target {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct UploadTarget {
+    pub(crate) shared: Arc<ClientInner>,
     pub(crate) file_id: FileId,
     pub(crate) attempts: Arc<std::sync::atomic::AtomicU64>,
     /// Set by the first upload that fails.
     pub(crate) failed: Arc<OnceLock<Error>>,
 }
 
-impl Upload {
+impl InflightUpload {
     /// Starts to send `buffer`. The permit limits the uploads in progress. With `keep` the bytes are cached afterwards,
     /// because the chunk is not full and may be written again.
     pub(crate) fn start(
-        target: Target,
+        target: UploadTarget,
         index: u64,
-        buffer: Buffer,
+        buffer: ChunkBuffer,
         permit: OwnedSemaphorePermit,
         keep: bool,
     ) -> Arc<Self> {
@@ -84,11 +84,11 @@ impl Upload {
             done: Notify::new(),
         });
         let this = upload.clone();
-        let tasks = target.shared.cluster.tasks.clone();
+        let tasks = target.shared.meta.tasks.clone();
         tasks.spawn(async move {
             let data = buffer.bytes();
             drop(buffer);
-            let outcome = store::store(
+            let outcome = upload::store(
                 &target.shared,
                 target.file_id,
                 index,
@@ -97,14 +97,14 @@ impl Upload {
             )
             .await;
             drop(data);
-            this.settle(&target, outcome, keep);
+            this.complete(&target, outcome, keep);
             drop(permit);
         });
         upload
     }
 
     /// Sets the outcome before it drops the bytes, so that a reader always finds one of them.
-    fn settle(&self, target: &Target, outcome: Result<ChunkRef, Error>, keep: bool) {
+    fn complete(&self, target: &UploadTarget, outcome: Result<ChunkRef, Error>, keep: bool) {
         let outcome = self.outcome.get_or_init(|| outcome);
         match outcome {
             Ok(chunk) => {
@@ -125,13 +125,13 @@ impl Upload {
         self.done.notify_waiters();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Buffer>> {
+    fn lock(&self) -> MutexGuard<'_, Option<ChunkBuffer>> {
         self.bytes.lock()
     }
 
     /// The bytes, until the chunk is stored.
     pub(crate) fn bytes(&self) -> Option<Bytes> {
-        self.lock().as_ref().map(Buffer::bytes)
+        self.lock().as_ref().map(ChunkBuffer::bytes)
     }
 
     /// The outcome, if the upload has finished.
@@ -158,16 +158,16 @@ impl Upload {
 /// Invariants: `open` and `sending` contain exactly the slots in that state. Slots before `kept` that are not in `changed`
 /// are as in the version that the writer started from or has published last.
 #[derive(Debug, Default)]
-pub(crate) struct Slots {
+pub(crate) struct SlotMap {
     slots: Vec<Slot>,
     /// The number of the last write, by slot index.
     open: BTreeMap<u64, u64>,
-    sending: BTreeMap<u64, Arc<Upload>>,
+    sending: BTreeMap<u64, Arc<InflightUpload>>,
     changed: BTreeSet<u64>,
     kept: u64,
 }
 
-impl Slots {
+impl SlotMap {
     pub(crate) fn from_stored(chunks: impl IntoIterator<Item = ChunkRef>) -> Self {
         let slot = |chunk: ChunkRef| match chunk.is_hole() {
             true => Slot::Hole,
@@ -258,7 +258,7 @@ impl Slots {
             .map(|(index, _)| *index)
     }
 
-    pub(crate) fn any_sending(&self) -> Option<(u64, Arc<Upload>)> {
+    pub(crate) fn any_sending(&self) -> Option<(u64, Arc<InflightUpload>)> {
         self.sending
             .first_key_value()
             .map(|(index, upload)| (*index, upload.clone()))
@@ -314,7 +314,7 @@ impl Slots {
     }
 
     /// Notes that all slots were published: the metadata has recorded every stored chunk. Open chunks may stay open.
-    pub(crate) fn published(&mut self) {
+    pub(crate) fn mark_committed(&mut self) {
         self.changed.clear();
         self.kept = self.slots.len() as u64;
         for slot in &mut self.slots {

@@ -1,4 +1,4 @@
-//! Leader discovery, retries, exact-once mutations, the session.
+//! Leader discovery, retries, exactly-once mutations and sessions.
 
 use std::{
     fs::File,
@@ -9,21 +9,21 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Dfs, LockRequest, NewFile, Options, SavedSession, cancellation};
+use dfs_client::{Client, LockRequest, NewFile, Options, SavedSession, cancellation};
 use dfs_common::{
     ErrorCode, InodeId, SetAttr,
-    ledger::Ledger,
-    lock::{Class, Kind},
+    record_file::RecordFile,
+    lock::{LockClass, LockMode},
 };
 use dfs_proto::v1::{NodeAddress, mutate_request::Op};
 use tokio::{runtime::Runtime, time::timeout};
 
-use crate::{Cluster, LIMIT, PATIENT, eventually};
+use crate::{Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually};
 
 const ROOT: InodeId = InodeId::ROOT;
 
 #[tokio::test]
-async fn a_follower_redirects_and_the_leader_is_remembered() {
+async fn follower_redirects_and_leader_is_cached() {
     let cluster = Cluster::start(3, 0).await;
     cluster.meta.lead(2);
     let dfs = cluster.connect().await;
@@ -45,7 +45,7 @@ async fn a_follower_redirects_and_the_leader_is_remembered() {
 }
 
 #[tokio::test]
-async fn the_state_of_a_large_cluster_fits_in_an_answer() {
+async fn large_cluster_status_fits_in_one_response() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     let node = |number| NodeAddress {
@@ -59,26 +59,26 @@ async fn the_state_of_a_large_cluster_fits_in_an_answer() {
         .lock()
         .nodes
         .extend((0..5 << 10).map(node));
-    let status = dfs.cluster_status().await.expect("5 MiB are no problem");
+    let status = dfs.cluster_status().await.expect("a 5 MiB response is accepted");
     assert_eq!(status.nodes.len(), 5 << 10);
 }
 
 #[tokio::test]
-async fn a_lost_answer_does_not_repeat_the_effect() {
+async fn lost_response_does_not_reapply_mutation() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
-    cluster.meta.lose_answers.store(3, Ordering::SeqCst);
-    // Were the second attempt applied again, it would find the name taken.
+    cluster.meta.lose_responses.store(3, Ordering::SeqCst);
+    // If a retry were applied again, it would fail with `AlreadyExists`.
     dfs.mkdir(ROOT, b"once", 0o755, 0, 0).await.expect("made");
     assert_eq!(cluster.meta.state.lock().applied.len(), 1);
     assert!(cluster.meta.calls("mutate") >= 4);
 }
 
 #[tokio::test]
-async fn many_mutations_at_a_time_each_happen_once_also_over_a_change_of_leader() {
+async fn concurrent_mutations_apply_once_across_failover() {
     let cluster = Cluster::start(3, 0).await;
     let dfs = cluster.connect().await;
-    cluster.meta.lose_answers.store(20, Ordering::SeqCst);
+    cluster.meta.lose_responses.store(20, Ordering::SeqCst);
     let mut tasks = tokio::task::JoinSet::new();
     for i in 0..300 {
         let dfs = dfs.clone();
@@ -100,10 +100,10 @@ async fn many_mutations_at_a_time_each_happen_once_also_over_a_change_of_leader(
 }
 
 #[tokio::test]
-async fn the_next_leader_is_found() {
+async fn new_leader_is_found_after_election() {
     let cluster = Cluster::start(3, 0).await;
-    let dfs = Dfs::connect(Options {
-        deadline: PATIENT,
+    let dfs = Client::connect(Options {
+        deadline: LONG_TIMEOUT,
         ..cluster.options()
     })
     .await
@@ -117,7 +117,7 @@ async fn the_next_leader_is_found() {
     tokio::time::sleep(Duration::from_millis(1200)).await;
     meta.lead(2);
     meta.no_leader.store(false, Ordering::SeqCst);
-    timeout(LIMIT, waiting)
+    timeout(TEST_TIMEOUT, waiting)
         .await
         .expect("found")
         .expect("no panic")
@@ -125,24 +125,24 @@ async fn the_next_leader_is_found() {
 }
 
 #[tokio::test]
-async fn a_frozen_leader_is_left_once_another_one_leads() {
+async fn frozen_leader_is_abandoned_for_new_leader() {
     let cluster = Cluster::start(3, 0).await;
     let options = Options {
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     cluster.metas[0].freeze();
     cluster.meta.lead(1);
-    timeout(LIMIT, dfs.mkdir(ROOT, b"d", 0o755, 0, 0))
+    timeout(TEST_TIMEOUT, dfs.mkdir(ROOT, b"d", 0o755, 0, 0))
         .await
-        .expect("by the other one")
+        .expect("served by the new leader")
         .expect("made");
 }
 
 #[tokio::test]
-async fn the_last_error_names_every_endpoint_within_the_deadline() {
+async fn final_error_lists_every_endpoint() {
     let cluster = Cluster::start(2, 0).await;
     let options = Options {
         deadline: Duration::from_millis(600),
@@ -150,8 +150,8 @@ async fn the_last_error_names_every_endpoint_within_the_deadline() {
     };
     cluster.metas.iter().for_each(|meta| meta.kill());
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let Err(error) = timeout(LIMIT, Dfs::connect(options)).await.expect("ends") else {
-        panic!("nobody is there")
+    let Err(error) = timeout(TEST_TIMEOUT, Client::connect(options)).await.expect("ends") else {
+        panic!("no node is running")
     };
     assert!(
         matches!(error.code, ErrorCode::TimedOut | ErrorCode::Unavailable),
@@ -164,25 +164,25 @@ async fn the_last_error_names_every_endpoint_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn the_number_of_attempts_can_be_limited() {
+async fn attempts_can_be_limited() {
     let cluster = Cluster::start(1, 0).await;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         retry_attempts_max: Some(3),
         ..cluster.options()
     })
     .await
     .expect("connects");
-    cluster.meta.lose_answers.store(100, Ordering::SeqCst);
+    cluster.meta.lose_responses.store(100, Ordering::SeqCst);
     let error = dfs
         .mkdir(ROOT, b"d", 0o755, 0, 0)
         .await
-        .expect_err("answers are lost");
+        .expect_err("responses are lost");
     assert_eq!((error.code, error.tried[0].times), (ErrorCode::TimedOut, 3));
     assert_eq!(cluster.meta.calls("mutate"), 3);
 }
 
 #[tokio::test]
-async fn a_caller_that_stops_waiting_leaves_no_half_used_number() {
+async fn cancelled_caller_leaves_no_sequence_gap() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.mutate_delay_ms.store(200, Ordering::SeqCst);
@@ -194,12 +194,12 @@ async fn a_caller_that_stops_waiting_leaves_no_half_used_number() {
     assert!(cut.is_err());
     cluster.meta.mutate_delay_ms.store(0, Ordering::SeqCst);
     dfs.mkdir(ROOT, b"next", 0o755, 0, 0).await.expect("made");
-    // Each of these says which earlier ones were answered.
+    // Each request acknowledges the earlier ones that have completed.
     let all_answered = || {
         let state = cluster.meta.state.lock();
         state.acked + 1 == state.applied.len() as u64
     };
-    timeout(LIMIT, async {
+    timeout(TEST_TIMEOUT, async {
         for i in 0.. {
             dfs.mkdir(ROOT, format!("d{i}").as_bytes(), 0o755, 0, 0)
                 .await
@@ -210,7 +210,7 @@ async fn a_caller_that_stops_waiting_leaves_no_half_used_number() {
         }
     })
     .await
-    .expect("the abandoned one is answered too");
+    .expect("the cancelled mutation completes too");
     let mut seqs: Vec<_> = cluster
         .meta
         .state
@@ -224,10 +224,10 @@ async fn a_caller_that_stops_waiting_leaves_no_half_used_number() {
 }
 
 #[tokio::test]
-async fn nothing_is_removed_any_more_for_a_program_that_was_told_of_a_failure() {
+async fn cancelled_rmdir_is_not_retried() {
     let cluster = Cluster::start(1, 0).await;
-    let dfs = Dfs::connect(Options {
-        deadline: PATIENT,
+    let dfs = Client::connect(Options {
+        deadline: LONG_TIMEOUT,
         ..cluster.options()
     })
     .await
@@ -240,7 +240,7 @@ async fn nothing_is_removed_any_more_for_a_program_that_was_told_of_a_failure() 
         tokio::task::yield_now().await;
         answered.store(true, Ordering::SeqCst);
     };
-    let (removed, ()) = timeout(LIMIT, async { tokio::join!(removing, told) })
+    let (removed, ()) = timeout(TEST_TIMEOUT, async { tokio::join!(removing, told) })
         .await
         .expect("gives up");
     assert_eq!(removed.expect_err("too late").code, ErrorCode::NotPermitted);
@@ -248,8 +248,8 @@ async fn nothing_is_removed_any_more_for_a_program_that_was_told_of_a_failure() 
     dfs.lookup(ROOT, b"d").await.expect("still there");
 }
 
-async fn nothing_pending(cluster: &Cluster) {
-    eventually("no version is pending", || cluster.meta.pending() == 0).await;
+async fn wait_for_no_leases(cluster: &Cluster) {
+    eventually("all write leases are released", || cluster.meta.pending() == 0).await;
 }
 
 const FILE: NewFile = NewFile {
@@ -260,26 +260,26 @@ const FILE: NewFile = NewFile {
 };
 
 #[tokio::test]
-async fn a_version_whose_opening_was_not_answered_is_ended() {
+async fn lease_is_released_when_acquire_response_is_lost() {
     let cluster = Cluster::start(1, 0).await;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         retry_attempts_max: Some(3),
         ..cluster.options()
     })
     .await
     .expect("connects");
-    cluster.meta.lose_answers.store(3, Ordering::SeqCst);
+    cluster.meta.lose_responses.store(3, Ordering::SeqCst);
     let error = dfs
         .create(ROOT, b"f", FILE)
         .await
-        .expect_err("answers are lost");
+        .expect_err("responses are lost");
     assert_eq!(error.code, ErrorCode::TimedOut);
     assert_eq!(cluster.meta.state.lock().applied.len(), 1, "it took effect");
-    nothing_pending(&cluster).await;
+    wait_for_no_leases(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_version_that_is_opened_for_who_has_left_is_ended() {
+async fn lease_is_released_when_caller_is_cancelled() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.mutate_delay_ms.store(200, Ordering::SeqCst);
@@ -288,14 +288,14 @@ async fn a_version_that_is_opened_for_who_has_left_is_ended() {
     while cluster.meta.state.lock().applied.is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    nothing_pending(&cluster).await;
+    wait_for_no_leases(&cluster).await;
 }
 
 #[tokio::test]
-async fn the_end_of_a_version_is_told_until_somebody_hears_it() {
+async fn lease_release_is_retried_until_acknowledged() {
     let cluster = Cluster::start(1, 0).await;
     let deadline = Duration::from_secs(1);
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         deadline,
         ..cluster.options()
     })
@@ -305,15 +305,15 @@ async fn the_end_of_a_version_is_told_until_somebody_hears_it() {
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     cluster.meta.no_leader.store(true, Ordering::SeqCst);
     writer.abort().await;
-    // Longer than one attempt goes on.
+    // Longer than one release attempt.
     tokio::time::sleep(deadline * 3 / 2).await;
     assert_eq!(cluster.meta.pending(), 1);
     cluster.meta.no_leader.store(false, Ordering::SeqCst);
-    nothing_pending(&cluster).await;
+    wait_for_no_leases(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_mutation_that_finds_its_session_ended_is_repeated_in_a_new_one() {
+async fn mutation_is_retried_in_new_session_after_expiry() {
     let cluster = Cluster::start(1, 0).await;
     let dfs = cluster.connect().await;
     cluster.meta.expire_sessions();
@@ -322,7 +322,7 @@ async fn a_mutation_that_finds_its_session_ended_is_repeated_in_a_new_one() {
 }
 
 #[tokio::test]
-async fn a_writer_of_an_ended_session_fails_for_good_and_new_ones_work() {
+async fn session_expiry_poisons_only_existing_writers() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let created = dfs
@@ -335,7 +335,7 @@ async fn a_writer_of_an_ended_session_fails_for_good_and_new_ones_work() {
     for _ in 0..2 {
         assert_eq!(
             writer
-                .publish(SetAttr::default())
+                .commit(SetAttr::default())
                 .await
                 .expect_err("lost")
                 .errno(),
@@ -351,7 +351,7 @@ async fn a_writer_of_an_ended_session_fails_for_good_and_new_ones_work() {
     writer.write_at(0, b"xyz").await.expect("buffered");
     assert_eq!(
         writer
-            .publish(SetAttr::default())
+            .commit(SetAttr::default())
             .await
             .expect("published")
             .size,
@@ -360,7 +360,7 @@ async fn a_writer_of_an_ended_session_fails_for_good_and_new_ones_work() {
 }
 
 #[tokio::test]
-async fn pins_are_told_as_differences_and_in_full_to_a_new_leader() {
+async fn pins_are_sent_as_deltas_and_in_full_after_failover() {
     let cluster = Cluster::start(2, 3).await;
     cluster.meta.lease_ms.store(1000, Ordering::SeqCst);
     let dfs = cluster.connect().await;
@@ -371,13 +371,13 @@ async fn pins_are_told_as_differences_and_in_full_to_a_new_leader() {
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, b"abc").await.expect("buffered");
     writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published");
     let reader = dfs.open_reader(created.attr.ino).await.expect("opens");
     let pinned = || cluster.meta.state.lock().pinned.len();
     eventually("pinned", || pinned() == 1).await;
-    eventually("told once", || {
+    eventually("the pin is reported only once", || {
         let renewals = &cluster.meta.state.lock().renewals;
         renewals.len() > 2 && renewals.last().is_some_and(|last| last.pins.is_empty())
     })
@@ -388,7 +388,7 @@ async fn pins_are_told_as_differences_and_in_full_to_a_new_leader() {
         1,
         "only the first one"
     );
-    // A new leader knows nothing.
+    // A new leader starts without pins.
     cluster.meta.state.lock().pinned.clear();
     cluster.meta.lead(1);
     eventually("pinned again", || pinned() == 1).await;
@@ -401,14 +401,14 @@ async fn pins_are_told_as_differences_and_in_full_to_a_new_leader() {
     assert_eq!(
         pinned(),
         1,
-        "its writer may go on from what it has published"
+        "the writer still pins its last commit"
     );
     drop(writer);
     eventually("nothing is pinned", || pinned() == 0).await;
 }
 
 #[tokio::test]
-async fn a_new_session_pins_what_was_open_in_the_lost_one() {
+async fn new_session_restores_pins() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let created = dfs
@@ -418,7 +418,7 @@ async fn a_new_session_pins_what_was_open_in_the_lost_one() {
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, b"abc").await.expect("buffered");
     let published = writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published")
         .file_id
@@ -436,7 +436,7 @@ async fn a_new_session_pins_what_was_open_in_the_lost_one() {
 }
 
 #[tokio::test]
-async fn a_small_file_costs_three_calls() {
+async fn small_file_costs_three_rpcs() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let before = 20;
@@ -448,7 +448,7 @@ async fn a_small_file_costs_three_calls() {
         let writer = dfs.open_new_writer(&created).await.expect("opens");
         writer.write_at(0, &[1; 4096]).await.expect("buffered");
         writer
-            .publish_and_finish(SetAttr::default())
+            .commit_and_finish(SetAttr::default())
             .await
             .expect("published");
     }
@@ -475,63 +475,63 @@ async fn a_small_file_costs_three_calls() {
 }
 
 #[tokio::test]
-async fn a_session_that_was_not_renewed_in_time_is_asked_for_at_once() {
+async fn overdue_session_is_verified_immediately() {
     let cluster = Cluster::start(1, 0).await;
     cluster.meta.lease_ms.store(2000, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     let created = dfs.create(ROOT, b"f", FILE).await.expect("created");
     let writer = dfs.open_new_writer(&created).await.expect("opens");
-    assert!(!writer.may_have_ended());
+    assert!(!writer.session_may_be_expired());
     for has_ended in [false, true] {
-        // Nobody answers the renewals until the lease is over.
+        // Renewals fail until the lease runs out.
         cluster.meta.no_leader.store(true, Ordering::SeqCst);
-        eventually("the lease is over", || writer.may_have_ended()).await;
-        assert!(!writer.has_ended(), "this client does not know it");
+        eventually("the lease runs out", || writer.session_may_be_expired()).await;
+        assert!(!writer.is_session_expired(), "the client cannot know yet");
         if has_ended {
             cluster.meta.expire_sessions();
         }
         cluster.meta.no_leader.store(false, Ordering::SeqCst);
-        writer.confirm().await;
+        writer.verify_session().await;
         assert_eq!(
-            (writer.has_ended(), writer.may_have_ended()),
+            (writer.is_session_expired(), writer.session_may_be_expired()),
             (has_ended, has_ended)
         );
     }
 }
 
 #[test]
-fn the_next_process_releases_what_the_leader_still_takes_for_locked() {
+fn next_process_resumes_unacknowledged_unlock() {
     let others = Runtime::new().expect("threads");
     let process = Runtime::new().expect("threads");
     let cluster = others.block_on(Cluster::start(1, 0));
-    let ledger = Ledger::new().expect("memory");
+    let ledger = RecordFile::new().expect("memory");
     let request = LockRequest {
-        class: Class::Record,
+        class: LockClass::Record,
         owner: 7,
-        kind: Kind::Exclusive,
+        kind: LockMode::Exclusive,
         start: 0,
         end: 9,
         pid: 1,
     };
     let first = process.block_on(async {
         let saved = SavedSession::new(Arc::clone(&ledger), &mut Vec::new());
-        let dfs = Dfs::inherit(cluster.options(), saved)
+        let dfs = Client::resume(cluster.options(), saved)
             .await
             .expect("good options");
         assert_eq!(
-            dfs.take_lock(ROOT, request, false)
+            dfs.try_lock(ROOT, request, false)
                 .await
                 .expect("an answer"),
             None
         );
-        cluster.meta.state.lock().keeps_locks = true;
-        dfs.give_up_lock(ROOT, request).await;
+        cluster.meta.state.lock().fail_unlocks = true;
+        dfs.unlock(ROOT, request).await;
         dfs
     });
     // The process is killed: its tasks end, and nothing removes its records.
     drop(process);
     std::mem::forget(first);
-    cluster.meta.state.lock().keeps_locks = false;
+    cluster.meta.state.lock().fail_unlocks = false;
     assert_eq!(cluster.meta.state.lock().locks.len(), 1);
     let found = || {
         let file = File::from(
@@ -540,16 +540,16 @@ fn the_next_process_releases_what_the_leader_still_takes_for_locked() {
                 .try_clone_to_owned()
                 .expect("a descriptor"),
         );
-        Ledger::open(file).expect("whole")
+        RecordFile::open(file).expect("whole")
     };
     others.block_on(async {
         let (inherited, mut records) = found();
         inherited.take_over();
         let saved = SavedSession::new(inherited, &mut records);
-        let dfs = Dfs::inherit(cluster.options(), saved)
+        let dfs = Client::resume(cluster.options(), saved)
             .await
             .expect("good options");
-        dfs.finish_giving_up();
+        dfs.resume_unlocks();
         eventually("the lock is released", || {
             cluster.meta.state.lock().locks.is_empty()
         })
@@ -559,16 +559,16 @@ fn the_next_process_releases_what_the_leader_still_takes_for_locked() {
 }
 
 #[tokio::test]
-async fn the_clock_of_a_client_follows_that_of_the_leader() {
+async fn client_clock_follows_leader() {
     const YEAR_NS: i64 = 365 * 24 * 3600 * 1_000_000_000;
     let cluster = Cluster::start(1, 0).await;
-    // Farther away than any calendar.
+    // Far from any real date.
     let set = |year| cluster.meta.now_ns.store(year * YEAR_NS, Ordering::SeqCst);
     set(200);
     let dfs = cluster.connect().await;
     let year = || dfs.clock().now_ns() / YEAR_NS;
-    assert_eq!(year(), 200, "from the answer that opens the session");
+    assert_eq!(year(), 200, "set by the OpenSession response");
     set(201);
     dfs.mkdir(ROOT, b"d", 0o755, 0, 0).await.expect("made");
-    assert_eq!(year(), 201, "from that to a change");
+    assert_eq!(year(), 201, "set by a mutation response");
 }

@@ -1,15 +1,15 @@
-//! Checks of files in a cluster that changes meanwhile.
+//! Fsck while the cluster changes.
 
 use dfs_client::{
     NewFile,
-    fsck::{Fsck, Subject},
+    fsck::{Fsck, FsckTarget},
 };
 use dfs_common::{InodeId, SetAttr};
 
 use crate::{CHUNK, Cluster, pattern};
 
 #[tokio::test]
-async fn copies_on_a_node_that_joins_during_a_check_are_found() {
+async fn fsck_finds_replicas_on_node_that_joins_during_check() {
     let cluster = Cluster::start(1, 4).await;
     let dfs = cluster.connect().await;
     let newcomer = cluster.meta.state.lock().nodes.pop().expect("four nodes");
@@ -25,7 +25,7 @@ async fn copies_on_a_node_that_joins_during_a_check_are_found() {
         .await
         .expect("written");
     let ino = writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published")
         .ino;
@@ -38,7 +38,7 @@ async fn copies_on_a_node_that_joins_during_a_check_are_found() {
     );
     let found = check
         .check(
-            &[Subject {
+            &[FsckTarget {
                 path: b"f".to_vec(),
                 ino,
             }],

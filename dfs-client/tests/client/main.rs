@@ -1,8 +1,9 @@
-//! The client against fake metadata and storage nodes: real gRPC on loopback, faults on command.
+//! Tests of the client against fake metadata and storage nodes, over real gRPC on loopback, with
+//! fault injection.
 
-mod cluster;
+mod meta_client;
 mod fsck;
-mod meta;
+mod namespace;
 mod model;
 mod read;
 mod storage;
@@ -14,10 +15,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_client::{Dfs, Options};
+use dfs_client::{Client, Options};
 
 use crate::{
-    meta::{Meta, MetaNode},
+    namespace::{Meta, MetaNode},
     storage::Storage,
 };
 
@@ -66,26 +67,26 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn connect(&self) -> Dfs {
-        Dfs::connect(self.options()).await.expect("connects")
+    pub(crate) async fn connect(&self) -> Client {
+        Client::connect(self.options()).await.expect("connects")
     }
 }
 
-/// Far more than anything in these tests takes, far less than it would take without what they test.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
-/// Calls that never end by themselves within a test.
-pub(crate) const PATIENT: Duration = Duration::from_secs(300);
+/// Test timeout: far longer than any passing test takes, and far shorter than [`LONG_TIMEOUT`].
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client timeout that never expires during a test.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let since = Instant::now();
     while !condition() {
-        assert!(since.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
+        assert!(since.elapsed() < TEST_TIMEOUT, "not within {TEST_TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// Bytes that differ from place to place.
+/// Returns `len` pseudo-random bytes.
 pub(crate) fn pattern(len: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     (0..len)

@@ -1,4 +1,4 @@
-//! A fake metadata cluster: one state, several listeners, one of which leads.
+//! A fake metadata cluster: several listeners that share one state, one of which is the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -27,25 +27,25 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-/// A change by somebody else.
+/// A concurrent change by another client.
 type Change = Box<dyn FnOnce(&mut State) + Send>;
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Default)]
 pub(crate) struct Meta {
     pub(crate) chunk_size: u32,
     pub(crate) state: Mutex<State>,
-    /// Which listener leads.
+    /// Index of the leader.
     pub(crate) leader: AtomicUsize,
     pub(crate) term: AtomicU64,
     pub(crate) lease_ms: AtomicU64,
-    /// So many mutations are applied, but their answers get lost.
-    pub(crate) lose_answers: AtomicU32,
-    /// The leader's time, nanoseconds since the Unix epoch; 0 for one that does not tell it.
+    /// Number of upcoming mutations that are applied but whose responses are lost.
+    pub(crate) lose_responses: AtomicU32,
+    /// The leader's time in nanoseconds since the Unix epoch; 0 leaves the field unset.
     pub(crate) now_ns: AtomicI64,
-    /// Mutations are answered this late, milliseconds.
+    /// Delay of mutation responses, in milliseconds.
     pub(crate) mutate_delay_ms: AtomicU64,
-    /// Nobody leads: followers name no one.
+    /// There is no leader, and followers send no hint.
     pub(crate) no_leader: AtomicBool,
     pub(crate) addresses: Mutex<Vec<String>>,
 }
@@ -58,8 +58,8 @@ pub(crate) struct State {
     clients: HashMap<Bytes, u64>,
     /// Locked inodes, with the numbers of the owners.
     pub(crate) locks: BTreeSet<(u64, u64)>,
-    /// Whether locks can be taken, but not released.
-    pub(crate) keeps_locks: bool,
+    /// Makes unlock requests fail.
+    pub(crate) fail_unlocks: bool,
     pub(crate) outcomes: HashMap<(u64, u64), Result<v1::MutateResponse, RpcError>>,
     /// Every mutation that was applied.
     pub(crate) applied: Vec<(u64, u64, Op)>,
@@ -67,22 +67,22 @@ pub(crate) struct State {
     inodes: BTreeMap<u64, Inode>,
     names: BTreeMap<(u64, Vec<u8>), u64>,
     pending: HashMap<FileId, (u64, u64)>,
-    /// Every version that was published, by its id.
+    /// Every committed version, by id.
     versions: HashMap<Bytes, v1::Layout>,
     pub(crate) chunks: HashMap<Bytes, v1::ChunkRef>,
     pub(crate) nodes: Vec<v1::NodeAddress>,
     pub(crate) renewals: Vec<v1::RenewSessionRequest>,
     pub(crate) pinned: BTreeSet<Bytes>,
     pub(crate) reports: Vec<v1::ReportCorruptionRequest>,
-    pub(crate) receipts: Vec<v1::ChunkReceipt>,
-    /// Calls by name.
+    pub(crate) receipts: Vec<v1::ReplicaAck>,
+    /// Number of calls of each RPC.
     pub(crate) calls: HashMap<&'static str, u32>,
     pub(crate) allocate_error: Option<ErrorCode>,
     /// Whether it is of a release that does not know `CommitChanges`.
     pub(crate) is_old: bool,
-    /// Whether somebody removes each file as soon as it is published.
+    /// Simulates a client that unlinks each file as soon as it is committed.
     pub(crate) has_consumer: bool,
-    /// What others do after each listing of a directory.
+    /// Changes to apply, one after each directory listing.
     pub(crate) after_listings: VecDeque<Change>,
     turn: usize,
     /// The node that comes first in every placement, if it is in it.
@@ -139,7 +139,7 @@ impl Meta {
         self.term.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Ends all sessions and what they were writing.
+    /// Expires all sessions and their write leases.
     pub(crate) fn expire_sessions(&self) {
         let mut state = self.state.lock();
         state.sessions.clear();
@@ -147,7 +147,7 @@ impl Meta {
         state.pinned.clear();
     }
 
-    /// Gives a name in the root to another file, or removes it.
+    /// Points a name in the root directory to another inode, or removes it.
     pub(crate) fn set_name(&self, name: &[u8], ino: Option<u64>) {
         let names = &mut self.state.lock().names;
         names.remove(&(1, name.to_vec()));
@@ -200,13 +200,13 @@ impl MetaNode {
         }
     }
 
-    /// Breaks all connections and stops to listen.
+    /// Closes all connections and stops listening.
     pub(crate) fn kill(&self) {
         self.stop.cancel();
         self.frozen.store(true, Ordering::SeqCst);
     }
 
-    /// Takes calls and does not answer them.
+    /// Accepts requests but never responds.
     pub(crate) fn freeze(&self) {
         self.frozen.store(true, Ordering::SeqCst);
     }
@@ -287,7 +287,7 @@ impl State {
             return fail(ErrorCode::NotFound);
         };
         let attr = Some(inode.attr.clone());
-        let file_id = FileId::drawn(draw.try_into().expect("16 bytes"));
+        let file_id = FileId::from_nonce(draw.try_into().expect("16 bytes"));
         self.pending.insert(file_id, (session, ino));
         Ok(v1::MutateResponse {
             attr,
@@ -318,14 +318,14 @@ impl State {
                 let made = self.name(create.parent, &create.name, v1::FileKind::File)?;
                 let ino = made.attr.as_ref().map_or(0, |attr| attr.ino);
                 self.inodes.get_mut(&ino).expect("made").attr.mode = create.mode;
-                self.open_write(session, ino, &create.draw)
+                self.open_write(session, ino, &create.nonce)
             }
             Op::Mkdir(mkdir) => self.name(mkdir.parent, &mkdir.name, v1::FileKind::Directory),
             Op::Unlink(unlink) => match self.names.remove(&(unlink.parent, unlink.name.to_vec())) {
                 Some(_) => Ok(v1::MutateResponse::default()),
                 None => fail(ErrorCode::NotFound),
             },
-            Op::OpenWrite(open) => self.open_write(session, open.ino, &open.draw),
+            Op::OpenWrite(open) => self.open_write(session, open.ino, &open.nonce),
             Op::AbortFile(abort) => {
                 let id = FileId::from_slice(&abort.file_id).expect("an id");
                 self.pending.remove(&id);
@@ -348,7 +348,7 @@ impl State {
         }
     }
 
-    /// Publishes changes on top of their base. The same ones can be sent again.
+    /// Commits changes on top of their base version. Idempotent.
     fn commit_changes(
         &mut self,
         session: u64,
@@ -359,7 +359,7 @@ impl State {
             .pending
             .get(&FileId::from_slice(&changes.file_id).expect("an id"));
         let Some((_, ino)) = pending.copied() else {
-            return fail(ErrorCode::Stale);
+            return fail(ErrorCode::NoWriteLease);
         };
         let base = Some(&changes.base).filter(|base| base.iter().any(|byte| *byte != 0));
         let commit = self.whole(
@@ -384,7 +384,7 @@ impl State {
             return if is_repeated {
                 Ok(again)
             } else {
-                fail(ErrorCode::Stale)
+                fail(ErrorCode::VersionConflict)
             };
         }
         if base.is_none() && !self.names.values().any(|named| *named == ino) {
@@ -393,7 +393,7 @@ impl State {
         self.commit(session, chunk_size, &commit)
     }
 
-    /// What a publication of changes means.
+    /// Expands an incremental commit into a full one.
     fn whole(
         &self,
         changes: &v1::CommitChanges,
@@ -404,8 +404,8 @@ impl State {
             file_id,
             size,
             chunks: changed,
-            set,
-            done,
+            attrs: set,
+            release_lease: done,
             ..
         } = changes.clone();
         let known = |chunk: v1::ChunkRef| {
@@ -420,7 +420,7 @@ impl State {
                 length,
                 sha256,
                 replicas: vec![],
-                slots: 1,
+                hole_run: 1,
             }
         };
         let mut chunks: Vec<_> = base.iter().flat_map(listed).cloned().map(known).collect();
@@ -428,15 +428,15 @@ impl State {
         chunks.resize(count, known((&dfs_common::ChunkRef::HOLE).into()));
         for v1::ChangedChunk { index, chunk } in changed {
             let chunk = chunk.expect("a change has a chunk");
-            let slots = index as usize..(index + chunk.slots) as usize;
-            chunks[slots].fill(v1::CommittedChunk { slots: 1, ..chunk });
+            let slots = index as usize..(index + chunk.hole_run) as usize;
+            chunks[slots].fill(v1::CommittedChunk { hole_run: 1, ..chunk });
         }
         v1::CommitFile {
             file_id,
             size,
             chunks,
-            set,
-            done,
+            attrs: set,
+            release_lease: done,
         }
     }
 
@@ -448,7 +448,7 @@ impl State {
     ) -> Result<v1::MutateResponse, RpcError> {
         let pending = FileId::from_slice(&commit.file_id).expect("an id");
         let Some((owner, ino)) = self.pending.get(&pending).copied() else {
-            return fail(ErrorCode::Stale);
+            return fail(ErrorCode::NoWriteLease);
         };
         assert_eq!(
             owner, session,
@@ -458,7 +458,7 @@ impl State {
         for chunk in &commit.chunks {
             if chunk.chunk_id.iter().all(|byte| *byte == 0) {
                 assert_eq!(chunk.length, 0, "a hole has no bytes");
-                let holes = chunk.slots.max(1) as usize;
+                let holes = chunk.hole_run.max(1) as usize;
                 chunks.extend(std::iter::repeat_n(
                     v1::ChunkRef::from(&dfs_common::ChunkRef::HOLE),
                     holes,
@@ -477,18 +477,18 @@ impl State {
             assert_eq!(
                 (known.length, &known.sha256),
                 (chunk.length, &chunk.sha256),
-                "an id means the same bytes for ever"
+                "chunks are immutable"
             );
             if !chunk.replicas.is_empty() {
                 known.replicas.clone_from(&chunk.replicas);
             }
-            assert!(!known.replicas.is_empty(), "a chunk nobody has heard of");
+            assert!(!known.replicas.is_empty(), "unknown chunk");
             chunks.push(known.clone());
         }
         assert_eq!(
             chunks.len() as u64,
             commit.size.div_ceil(chunk_size.into()),
-            "one chunk a slot"
+            "one chunk per slot"
         );
         let file_id = id_bytes(FileId::random().as_bytes());
         let layout = v1::Layout {
@@ -510,7 +510,7 @@ impl State {
         inode.attr.file_id = file_id;
         inode.attr.generation += 1;
         inode.attr.mtime_ns = commit
-            .set
+            .attrs
             .and_then(|set| set.mtime_ns)
             .unwrap_or(inode.attr.mtime_ns);
         self.versions.insert(layout.file_id.clone(), layout.clone());
@@ -519,7 +519,7 @@ impl State {
         if self.has_consumer {
             self.names.retain(|_, named| *named != ino);
         }
-        if commit.done {
+        if commit.release_lease {
             self.pending.remove(&pending);
         }
         Ok(v1::MutateResponse {
@@ -550,7 +550,7 @@ impl Service {
     }
 }
 
-fn unsupported<T>() -> Answer<T> {
+fn unsupported<T>() -> RpcResult<T> {
     Err(RpcError::from(ErrorCode::NotSupported).into())
 }
 
@@ -559,7 +559,7 @@ impl MetadataService for Service {
     async fn open_session(
         &self,
         request: Request<v1::OpenSessionRequest>,
-    ) -> Answer<v1::OpenSessionResponse> {
+    ) -> RpcResult<v1::OpenSessionResponse> {
         let v1::OpenSessionRequest {
             client_id: client,
             pins,
@@ -595,7 +595,7 @@ impl MetadataService for Service {
     async fn renew_session(
         &self,
         request: Request<v1::RenewSessionRequest>,
-    ) -> Answer<v1::RenewSessionResponse> {
+    ) -> RpcResult<v1::RenewSessionResponse> {
         let request = request.into_inner();
         let mut state = self.enter("renew_session").await?;
         if !state.sessions.contains(&request.session_id) {
@@ -623,7 +623,7 @@ impl MetadataService for Service {
     async fn close_session(
         &self,
         request: Request<v1::CloseSessionRequest>,
-    ) -> Answer<v1::CloseSessionResponse> {
+    ) -> RpcResult<v1::CloseSessionResponse> {
         self.enter("close_session")
             .await?
             .sessions
@@ -631,7 +631,7 @@ impl MetadataService for Service {
         Ok(Response::new(v1::CloseSessionResponse {}))
     }
 
-    async fn lookup(&self, request: Request<v1::LookupRequest>) -> Answer<v1::AttrResponse> {
+    async fn lookup(&self, request: Request<v1::LookupRequest>) -> RpcResult<v1::AttrResponse> {
         let request = request.into_inner();
         let state = self.enter("lookup").await?;
         let ino = state.names.get(&(request.parent, request.name.to_vec()));
@@ -641,7 +641,7 @@ impl MetadataService for Service {
         Ok(Response::new(v1::AttrResponse { attr: Some(attr) }))
     }
 
-    async fn get_attr(&self, request: Request<v1::GetAttrRequest>) -> Answer<v1::AttrResponse> {
+    async fn get_attr(&self, request: Request<v1::GetAttrRequest>) -> RpcResult<v1::AttrResponse> {
         let state = self.enter("get_attr").await?;
         let inode = state
             .inodes
@@ -652,7 +652,7 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn read_dir(&self, request: Request<v1::ReadDirRequest>) -> Answer<v1::ReadDirResponse> {
+    async fn read_dir(&self, request: Request<v1::ReadDirRequest>) -> RpcResult<v1::ReadDirResponse> {
         let parent = request.into_inner().ino;
         let mut state = self.enter("read_dir").await?;
         if !state.inodes.contains_key(&parent) {
@@ -681,16 +681,16 @@ impl MetadataService for Service {
         }
         Ok(Response::new(page))
     }
-    async fn read_link(&self, _: Request<v1::ReadLinkRequest>) -> Answer<v1::ReadLinkResponse> {
+    async fn read_link(&self, _: Request<v1::ReadLinkRequest>) -> RpcResult<v1::ReadLinkResponse> {
         unsupported()
     }
-    async fn get_xattr(&self, _: Request<v1::GetXattrRequest>) -> Answer<v1::GetXattrResponse> {
+    async fn get_xattr(&self, _: Request<v1::GetXattrRequest>) -> RpcResult<v1::GetXattrResponse> {
         unsupported()
     }
     async fn list_xattr(
         &self,
         request: Request<v1::ListXattrRequest>,
-    ) -> Answer<v1::ListXattrResponse> {
+    ) -> RpcResult<v1::ListXattrResponse> {
         let state = self.enter("list_xattr").await?;
         state
             .inodes
@@ -698,13 +698,13 @@ impl MetadataService for Service {
             .ok_or(RpcError::from(ErrorCode::NotFound))?;
         Ok(Response::new(v1::ListXattrResponse::default()))
     }
-    async fn lock(&self, request: Request<v1::LockRequest>) -> Answer<v1::LockResponse> {
+    async fn lock(&self, request: Request<v1::LockRequest>) -> RpcResult<v1::LockResponse> {
         let request = request.into_inner();
         let lock = request.lock.expect("a lock");
         let mut state = self.enter("lock").await?;
-        if request.action() != v1::LockAction::GiveUp {
+        if request.action() != v1::LockAction::Unlock {
             state.locks.insert((lock.ino, lock.owner));
-        } else if state.keeps_locks {
+        } else if state.fail_unlocks {
             return Err(RpcError::from(ErrorCode::Internal).into());
         } else {
             state.locks.remove(&(lock.ino, lock.owner));
@@ -712,14 +712,14 @@ impl MetadataService for Service {
         Ok(Response::new(v1::LockResponse::default()))
     }
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<v1::WatchResponse> {
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> RpcResult<v1::WatchResponse> {
         unsupported()
     }
-    async fn stat_fs(&self, _: Request<v1::StatFsRequest>) -> Answer<v1::StatFsResponse> {
+    async fn stat_fs(&self, _: Request<v1::StatFsRequest>) -> RpcResult<v1::StatFsResponse> {
         unsupported()
     }
 
-    async fn mutate(&self, request: Request<v1::MutateRequest>) -> Answer<v1::MutateResponse> {
+    async fn mutate(&self, request: Request<v1::MutateRequest>) -> RpcResult<v1::MutateResponse> {
         let request = request.into_inner();
         let outcome = {
             let mut state = self.enter("mutate").await?;
@@ -751,7 +751,7 @@ impl MetadataService for Service {
         let lose = |left: u32| left.checked_sub(1);
         if self
             .meta
-            .lose_answers
+            .lose_responses
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose)
             .is_ok()
         {
@@ -763,7 +763,7 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn get_file(&self, request: Request<v1::GetFileRequest>) -> Answer<v1::GetFileResponse> {
+    async fn get_file(&self, request: Request<v1::GetFileRequest>) -> RpcResult<v1::GetFileResponse> {
         let Some(v1::get_file_request::By::Ino(ino)) = request.into_inner().by else {
             return unsupported();
         };
@@ -783,7 +783,7 @@ impl MetadataService for Service {
     async fn allocate_chunks(
         &self,
         request: Request<v1::AllocateChunksRequest>,
-    ) -> Answer<v1::AllocateChunksResponse> {
+    ) -> RpcResult<v1::AllocateChunksResponse> {
         let request = request.into_inner();
         let mut state = self.enter("allocate_chunks").await?;
         if let Some(code) = state.allocate_error {
@@ -819,7 +819,7 @@ impl MetadataService for Service {
     async fn get_chunk_locations(
         &self,
         request: Request<v1::GetChunkLocationsRequest>,
-    ) -> Answer<v1::GetChunkLocationsResponse> {
+    ) -> RpcResult<v1::GetChunkLocationsResponse> {
         let state = self.enter("get_chunk_locations").await?;
         let chunks = request
             .into_inner()
@@ -833,14 +833,14 @@ impl MetadataService for Service {
         }))
     }
 
-    async fn list_files(&self, _: Request<v1::ListFilesRequest>) -> Answer<v1::ListFilesResponse> {
+    async fn list_files(&self, _: Request<v1::ListFilesRequest>) -> RpcResult<v1::ListFilesResponse> {
         unsupported()
     }
 
     async fn report_corruption(
         &self,
         request: Request<v1::ReportCorruptionRequest>,
-    ) -> Answer<v1::ReportCorruptionResponse> {
+    ) -> RpcResult<v1::ReportCorruptionResponse> {
         self.enter("report_corruption")
             .await?
             .reports
@@ -851,38 +851,38 @@ impl MetadataService for Service {
     async fn register_node(
         &self,
         _: Request<v1::RegisterNodeRequest>,
-    ) -> Answer<v1::RegisterNodeResponse> {
+    ) -> RpcResult<v1::RegisterNodeResponse> {
         unsupported()
     }
     async fn deregister_node(
         &self,
         _: Request<v1::DeregisterNodeRequest>,
-    ) -> Answer<v1::DeregisterNodeResponse> {
+    ) -> RpcResult<v1::DeregisterNodeResponse> {
         unsupported()
     }
     async fn node_starting(
         &self,
         _: Request<v1::NodeStartingRequest>,
-    ) -> Answer<v1::NodeStartingResponse> {
+    ) -> RpcResult<v1::NodeStartingResponse> {
         unsupported()
     }
-    async fn heartbeat(&self, _: Request<v1::HeartbeatRequest>) -> Answer<v1::HeartbeatResponse> {
+    async fn heartbeat(&self, _: Request<v1::HeartbeatRequest>) -> RpcResult<v1::HeartbeatResponse> {
         unsupported()
     }
     async fn commit_chunk(
         &self,
         request: Request<v1::CommitChunkRequest>,
-    ) -> Answer<v1::CommitChunkResponse> {
+    ) -> RpcResult<v1::CommitChunkResponse> {
         self.enter("commit_chunk")
             .await?
             .receipts
-            .extend(request.into_inner().receipts);
+            .extend(request.into_inner().acks);
         Ok(Response::new(v1::CommitChunkResponse {}))
     }
     async fn report_repair_result(
         &self,
         _: Request<v1::ReportRepairResultRequest>,
-    ) -> Answer<v1::ReportRepairResultResponse> {
+    ) -> RpcResult<v1::ReportRepairResultResponse> {
         unsupported()
     }
 }
@@ -892,7 +892,7 @@ impl AdminService for Service {
     async fn cluster_status(
         &self,
         _: Request<v1::ClusterStatusRequest>,
-    ) -> Answer<v1::ClusterStatusResponse> {
+    ) -> RpcResult<v1::ClusterStatusResponse> {
         let state = self.enter("cluster_status").await?;
         let nodes = state.nodes.iter().map(|node| v1::NodeStatus {
             node_id: node.node_id,
@@ -908,7 +908,7 @@ impl AdminService for Service {
     async fn meta_status(
         &self,
         _: Request<v1::MetaStatusRequest>,
-    ) -> Answer<v1::MetaStatusResponse> {
+    ) -> RpcResult<v1::MetaStatusResponse> {
         let name = format!("meta-{}", self.number + 1);
         Ok(Response::new(v1::MetaStatusResponse {
             name,
@@ -918,108 +918,108 @@ impl AdminService for Service {
     async fn trigger_snapshot(
         &self,
         _: Request<v1::TriggerSnapshotRequest>,
-    ) -> Answer<v1::TriggerSnapshotResponse> {
+    ) -> RpcResult<v1::TriggerSnapshotResponse> {
         unsupported()
     }
-    async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> Answer<v1::ListTrashResponse> {
+    async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> RpcResult<v1::ListTrashResponse> {
         unsupported()
     }
     async fn empty_trash(
         &self,
         _: Request<v1::EmptyTrashRequest>,
-    ) -> Answer<v1::EmptyTrashResponse> {
+    ) -> RpcResult<v1::EmptyTrashResponse> {
         unsupported()
     }
     async fn trash_retention(
         &self,
         _: Request<v1::TrashRetentionRequest>,
-    ) -> Answer<v1::TrashRetentionResponse> {
+    ) -> RpcResult<v1::TrashRetentionResponse> {
         unsupported()
     }
     async fn repair_status(
         &self,
         _: Request<v1::RepairStatusRequest>,
-    ) -> Answer<v1::RepairStatusResponse> {
+    ) -> RpcResult<v1::RepairStatusResponse> {
         unsupported()
     }
     async fn repair_queue(
         &self,
         _: Request<v1::RepairQueueRequest>,
-    ) -> Answer<v1::RepairQueueResponse> {
+    ) -> RpcResult<v1::RepairQueueResponse> {
         unsupported()
     }
-    async fn repair_now(&self, _: Request<v1::RepairNowRequest>) -> Answer<v1::RepairNowResponse> {
+    async fn repair_now(&self, _: Request<v1::RepairNowRequest>) -> RpcResult<v1::RepairNowResponse> {
         unsupported()
     }
     async fn set_repair_limits(
         &self,
         _: Request<v1::SetRepairLimitsRequest>,
-    ) -> Answer<v1::SetRepairLimitsResponse> {
+    ) -> RpcResult<v1::SetRepairLimitsResponse> {
         unsupported()
     }
     async fn set_replication(
         &self,
         _: Request<v1::SetReplicationRequest>,
-    ) -> Answer<v1::SetReplicationResponse> {
+    ) -> RpcResult<v1::SetReplicationResponse> {
         unsupported()
     }
     async fn scrub_status(
         &self,
         _: Request<v1::ScrubStatusRequest>,
-    ) -> Answer<v1::ScrubStatusResponse> {
+    ) -> RpcResult<v1::ScrubStatusResponse> {
         unsupported()
     }
     async fn order_scrub(
         &self,
-        _: Request<v1::OrderScrubRequest>,
-    ) -> Answer<v1::OrderScrubResponse> {
+        _: Request<v1::ControlScrubRequest>,
+    ) -> RpcResult<v1::ControlScrubResponse> {
         unsupported()
     }
-    async fn file_users(&self, _: Request<v1::FileUsersRequest>) -> Answer<v1::FileUsersResponse> {
+    async fn file_users(&self, _: Request<v1::FileUsersRequest>) -> RpcResult<v1::FileUsersResponse> {
         unsupported()
     }
     async fn list_events(
         &self,
         _: Request<v1::ListEventsRequest>,
-    ) -> Answer<v1::ListEventsResponse> {
+    ) -> RpcResult<v1::ListEventsResponse> {
         unsupported()
     }
     async fn change_node(
         &self,
         _: Request<v1::ChangeNodeRequest>,
-    ) -> Answer<v1::ChangeNodeResponse> {
+    ) -> RpcResult<v1::ChangeNodeResponse> {
         unsupported()
     }
-    async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
+    async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> RpcResult<v1::RebalanceResponse> {
         unsupported()
     }
-    type AddMetaNodeStream = tokio_stream::Empty<Result<v1::MetaChange, Status>>;
+    type AddMetaNodeStream = tokio_stream::Empty<Result<v1::MembershipProgress, Status>>;
     async fn add_meta_node(
         &self,
         _: Request<v1::AddMetaNodeRequest>,
-    ) -> Answer<Self::AddMetaNodeStream> {
+    ) -> RpcResult<Self::AddMetaNodeStream> {
         unsupported()
     }
     async fn remove_meta_node(
         &self,
         _: Request<v1::RemoveMetaNodeRequest>,
-    ) -> Answer<v1::RemoveMetaNodeResponse> {
+    ) -> RpcResult<v1::RemoveMetaNodeResponse> {
         unsupported()
     }
     async fn transfer_leader(
         &self,
         _: Request<v1::TransferLeaderRequest>,
-    ) -> Answer<v1::TransferLeaderResponse> {
+    ) -> RpcResult<v1::TransferLeaderResponse> {
         unsupported()
     }
     type BackupStream = tokio_stream::Empty<Result<v1::BackupPart, Status>>;
-    async fn backup(&self, _: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
+    async fn backup(&self, _: Request<v1::BackupRequest>) -> RpcResult<Self::BackupStream> {
         unsupported()
     }
     async fn finish_restore(
         &self,
         _: Request<v1::FinishRestoreRequest>,
-    ) -> Answer<v1::FinishRestoreResponse> {
+    ) -> RpcResult<v1::FinishRestoreResponse> {
         unsupported()
     }
 }

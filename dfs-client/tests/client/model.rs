@@ -1,4 +1,4 @@
-//! Any sequence of writes, truncations, publications and reads gives what a plain vector gives.
+//! Model test: any sequence of writes, truncations, commits and reads behaves like a `Vec<u8>`.
 
 use proptest::prelude::*;
 
@@ -23,7 +23,7 @@ enum Step {
         at: u64,
         len: usize,
     },
-    /// Takes content of a published file over, as far as whole chunks go.
+    /// Shares whole chunks of a committed file.
     Share {
         from: u64,
         at: u64,
@@ -75,7 +75,7 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
     let lending = dfs.open_new_writer(&lender).await.expect("opens");
     lending.write_at(0, &lent).await.expect("written");
     lending
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published");
     let lender = dfs.open_reader(lender.attr.ino).await.expect("opens");
@@ -143,17 +143,17 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             }
             Step::Publish | Step::PublishAndFinish => {
                 let attr = match step {
-                    Step::Publish => writer.publish(SetAttr::default()).await,
-                    _ => writer.publish_and_finish(SetAttr::default()).await,
+                    Step::Publish => writer.commit(SetAttr::default()).await,
+                    _ => writer.commit_and_finish(SetAttr::default()).await,
                 };
                 prop_assert_eq!(attr.expect("published").size, model.len() as u64);
                 prop_assert!(
                     content(&dfs, writer.ino()).await == model,
-                    "published in step {number}"
+                    "committed in step {number}"
                 );
             }
             Step::Reopen => {
-                writer.publish(SetAttr::default()).await.expect("published");
+                writer.commit(SetAttr::default()).await.expect("published");
                 writer = dfs
                     .open_writer(created.attr.ino, false)
                     .await
@@ -162,7 +162,7 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         }
         prop_assert_eq!(writer.size(), model.len() as u64);
     }
-    writer.publish(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("published");
     prop_assert!(content(&dfs, writer.ino()).await == model, "at the end");
     dfs.close().await;
     Ok(())
@@ -172,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_writer_is_a_vector(steps in proptest::collection::vec(step(), 1..30)) {
+    fn writer_matches_vec_model(steps in proptest::collection::vec(step(), 1..30)) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
         runtime.block_on(run(steps))?;
     }

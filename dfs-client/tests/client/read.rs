@@ -1,16 +1,16 @@
-//! Readers: patterns, replicas that fail, corruption, memory.
+//! The read path: access patterns, replica failures, corruption and memory use.
 
 use std::{collections::HashSet, sync::atomic::Ordering, time::Duration};
 
-use dfs_client::{Dfs, NewFile, Options};
+use dfs_client::{Client, NewFile, Options};
 use dfs_common::{ErrorCode, InodeId, SetAttr};
 use tokio::time::timeout;
 
-use crate::{CHUNK, Cluster, LIMIT, PATIENT, eventually, pattern};
+use crate::{CHUNK, Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually, pattern};
 
 const BIG: u32 = 1 << 20;
 
-async fn file(dfs: &Dfs, data: &[u8]) -> InodeId {
+async fn file(dfs: &Client, data: &[u8]) -> InodeId {
     let created = dfs
         .create(InodeId::ROOT, b"f", NewFile::default())
         .await
@@ -18,7 +18,7 @@ async fn file(dfs: &Dfs, data: &[u8]) -> InodeId {
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, data).await.expect("written");
     writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published")
         .ino
@@ -33,7 +33,7 @@ fn gets(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test]
-async fn sequential_and_random_reads_give_the_bytes() {
+async fn sequential_and_random_reads_return_written_data() {
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
     let dfs = cluster.connect().await;
     let data = pattern(10 * BIG as usize + 12_345, 5);
@@ -97,7 +97,7 @@ async fn reads_out_of_order_from_two_threads_are_served_from_the_window() {
         // The second of the pair comes first.
         tokio::join!(read(2 * pair + 1), read(2 * pair));
     }
-    // On a busy machine some are asked of a second node: 16 that are saved up, and one for ten fetches.
+    // Allow for hedges on a busy machine: a credit of 16, plus one per ten fetches.
     assert!(
         gets(&cluster) <= 16 + 8 + 18,
         "{} fetches for 16 chunks",
@@ -106,7 +106,7 @@ async fn reads_out_of_order_from_two_threads_are_served_from_the_window() {
 }
 
 #[tokio::test]
-async fn programs_that_read_different_parts_do_not_disturb_each_other() {
+async fn concurrent_streams_keep_their_read_ahead() {
     const STREAMS: usize = 3;
     const CHUNKS: usize = 48;
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
@@ -114,7 +114,7 @@ async fn programs_that_read_different_parts_do_not_disturb_each_other() {
         read_ahead_max_bytes: 4 << 20,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let data = pattern(CHUNKS * BIG as usize, 6);
     let ino = file(&dfs, &data).await;
     let reader = dfs.open_reader(ino).await.expect("opens");
@@ -130,7 +130,8 @@ async fn programs_that_read_different_parts_do_not_disturb_each_other() {
             assert!(got == data[from..from + step], "{step} bytes at {from}");
         }
     }
-    // Each stream fetches its first bytes apart; a busy machine asks a second node for some: 16 that are saved up, and one for ten.
+    // Each stream starts with a few small fetches. Also allow for hedges: a credit of 16, plus one
+    // per ten fetches.
     let fetches = gets(&cluster);
     let expected = CHUNKS + 4 * STREAMS + 16 + CHUNKS / 10;
     assert!(fetches <= expected, "{fetches} fetches for {CHUNKS} chunks");
@@ -145,7 +146,7 @@ async fn the_first_read_of_a_large_file_fetches_little() {
     let reader = dfs.open_reader(ino).await.expect("opens");
     reader.read_at(0, 4096).await.expect("reads");
     tokio::time::sleep(Duration::from_millis(50)).await;
-    // A busy machine may ask a second node for the same bytes.
+    // A busy machine may send a hedge for the same range.
     let asked = cluster
         .storage
         .iter()
@@ -158,10 +159,10 @@ async fn the_first_read_of_a_large_file_fetches_little() {
 }
 
 #[tokio::test]
-async fn dead_replicas_are_passed_over_and_nothing_left_is_an_error_not_zeros() {
+async fn read_skips_dead_replicas_and_fails_when_none_is_left() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options {
-        deadline: PATIENT,
+    let dfs = Client::connect(Options {
+        deadline: LONG_TIMEOUT,
         ..cluster.options()
     })
     .await
@@ -176,19 +177,19 @@ async fn dead_replicas_are_passed_over_and_nothing_left_is_an_error_not_zeros() 
     cluster.storage[2].kill();
     let dfs = cluster.connect().await;
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let error = timeout(LIMIT, reader.read_at(0, data.len()))
+    let error = timeout(TEST_TIMEOUT, reader.read_at(0, data.len()))
         .await
         .expect("ends")
-        .expect_err("nobody is left");
+        .expect_err("no replica is left");
     assert_eq!(error.errno(), 5);
     assert!(!error.tried.is_empty(), "{error}");
 }
 
 #[tokio::test]
-async fn corrupt_copies_are_reported_and_another_one_is_read() {
+async fn corrupt_replica_is_reported_and_another_is_read() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options {
-        deadline: PATIENT,
+    let dfs = Client::connect(Options {
+        deadline: LONG_TIMEOUT,
         ..cluster.options()
     })
     .await
@@ -205,7 +206,7 @@ async fn corrupt_copies_are_reported_and_another_one_is_read() {
         .store(true, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
     assert!(reader.read_at(0, data.len()).await.expect("reads").concat() == data);
-    eventually("bad copies are reported", || {
+    eventually("bad replicas are reported", || {
         !cluster.meta.state.lock().reports.is_empty()
     })
     .await;
@@ -215,13 +216,13 @@ async fn corrupt_copies_are_reported_and_another_one_is_read() {
             .iter()
             .all(|report| report.node_id < 3 && !report.missing)
     );
-    // All bad: an error without waiting for the deadline.
+    // If all replicas are corrupt, the read fails without waiting for the deadline.
     cluster.storage[2]
         .disk
         .corrupt
         .store(true, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
-    let read = timeout(LIMIT, reader.read_at(0, 10))
+    let read = timeout(TEST_TIMEOUT, reader.read_at(0, 10))
         .await
         .expect("ends before the deadline");
     assert_eq!(read.expect_err("bad").code, ErrorCode::Io);
@@ -248,7 +249,7 @@ async fn random_blocks_of_a_large_chunk_are_verified() {
 }
 
 #[tokio::test]
-async fn a_missing_copy_is_reported_as_missing() {
+async fn missing_replica_is_reported_as_missing() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let ino = file(&dfs, b"hello").await;
@@ -263,7 +264,7 @@ async fn a_missing_copy_is_reported_as_missing() {
         reader.read_at(0, 5).await.expect_err("gone").code,
         ErrorCode::Io
     );
-    eventually("missing copies are reported", || {
+    eventually("missing replicas are reported", || {
         !cluster.meta.state.lock().reports.is_empty()
     })
     .await;
@@ -279,24 +280,24 @@ async fn a_missing_copy_is_reported_as_missing() {
 }
 
 #[tokio::test]
-async fn a_silent_replica_is_overtaken() {
+async fn unresponsive_replica_is_hedged() {
     let cluster = Cluster::start(1, 3).await;
     let options = Options {
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let data = pattern(30 * CHUNK as usize, 9);
     let ino = file(&dfs, &data).await;
     cluster.storage[0]
         .disk
         .delay_ms
-        .store(PATIENT.as_millis() as u64, Ordering::SeqCst);
+        .store(LONG_TIMEOUT.as_millis() as u64, Ordering::SeqCst);
     let reader = dfs.open_reader(ino).await.expect("opens");
     for n in 0..30 {
         let at = n * CHUNK as usize;
-        let read = timeout(LIMIT, reader.read_at(at as u64, CHUNK as usize))
+        let read = timeout(TEST_TIMEOUT, reader.read_at(at as u64, CHUNK as usize))
             .await
             .expect("from another one");
         let got = read.expect("reads").concat();
@@ -351,7 +352,7 @@ async fn moved_chunks_are_found_again() {
         b"moved"
     );
     assert_eq!((asked(), gets(&cluster)), (3, 5));
-    // The copies that are gone from the old nodes are looked up, and not reported.
+    // Replicas missing from the old nodes trigger a lookup, but no corruption report.
     eventually("all are looked up", || {
         cluster.meta.calls("get_chunk_locations") >= 4
     })
@@ -366,14 +367,14 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     const LARGE: u32 = 4 << 20;
     let cluster = Cluster::with_chunk_size(1, 3, LARGE).await;
     let memory = 8 << 20;
-    // They ask for a lot at once, which takes a slow machine its time.
+    // The readers request a lot at once, which is slow on a busy machine.
     let options = Options {
         memory_bytes: memory,
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let data = pattern(3 * LARGE as usize, 11);
     let ino = file(&dfs, &data).await;
     let mut readers = Vec::new();
@@ -400,7 +401,7 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
 async fn read_ahead_stays_within_the_budget() {
     let cluster = Cluster::with_chunk_size(1, 3, BIG).await;
     let memory = 16 << 20;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         memory_bytes: memory,
         ..cluster.options()
     })
@@ -429,5 +430,5 @@ async fn read_ahead_stays_within_the_budget() {
     }
     let (_, peak) = dfs.memory_usage();
     assert!(peak <= memory + 6 * u64::from(BIG), "{peak}");
-    eventually("everything is given back", || dfs.memory_usage().0 == 0).await;
+    eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
 }

@@ -1,4 +1,4 @@
-//! Fake storage nodes: chunks in memory, forwarding by a shared registry.
+//! Fake storage nodes that keep chunks in memory and forward them through a shared registry.
 
 use std::{
     collections::HashMap,
@@ -29,24 +29,24 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) type Registry = Arc<Mutex<HashMap<u32, Arc<Disk>>>>;
 
-/// What a node holds, and how it misbehaves.
+/// A node's chunks and injected faults.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) chunks: Mutex<HashMap<Bytes, Bytes>>,
-    /// SHA-256 of chunks that were read: a slow machine takes a while for it.
+    /// Cached SHA-256 of the chunks that were read, because hashing is slow in tests.
     hashes: Mutex<HashMap<Bytes, Bytes>>,
-    /// So many PutChunk calls fail with this code.
+    /// Number of upcoming `PutChunk` calls that fail with `put_code`.
     pub(crate) fail_puts: AtomicU32,
     pub(crate) put_code: AtomicU32,
-    /// Sends a flipped bit.
+    /// Flips one bit in every read.
     pub(crate) corrupt: AtomicBool,
-    /// Answers GetChunk and PutChunk this late, milliseconds.
+    /// Delay of `GetChunk` and `PutChunk`, in milliseconds.
     pub(crate) delay_ms: AtomicU64,
     pub(crate) puts: AtomicU32,
     pub(crate) gets: Mutex<Vec<v1::GetChunkRequest>>,
     pub(crate) down: AtomicBool,
-    /// Reaches no other storage node.
-    pub(crate) is_cut_off: AtomicBool,
+    /// Partitions the node from all other storage nodes.
+    pub(crate) is_partitioned: AtomicBool,
 }
 
 pub(crate) struct Storage {
@@ -160,7 +160,7 @@ impl StorageService for Service {
         let mut response = v1::PutChunkResponse::default();
         for id in std::iter::once(self.id).chain(header.forward.iter().map(|to| to.node_id)) {
             let disk = self.registry.lock().get(&id).expect("registered").clone();
-            let out_of_reach = id != self.id && self.disk.is_cut_off.load(Ordering::SeqCst);
+            let out_of_reach = id != self.id && self.disk.is_partitioned.load(Ordering::SeqCst);
             if out_of_reach || disk.down.load(Ordering::SeqCst) {
                 let code = ErrorCode::Unavailable as u32;
                 response.failed.push(v1::ReplicaFailure {

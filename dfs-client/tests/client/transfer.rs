@@ -1,4 +1,4 @@
-//! Uploads with a manifest, downloads.
+//! Resumable uploads, downloads and clones.
 
 use std::{
     fs::{self, Permissions},
@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Dfs, NewFile, Options, transfer};
+use dfs_client::{Client, NewFile, Options, transfer};
 use dfs_common::{ErrorCode, InodeId, SetAttr};
 use dfs_proto::v1::mutate_request::Op;
 use parking_lot::Mutex;
 
-use crate::{CHUNK, Cluster, PATIENT, eventually, pattern, write::content};
+use crate::{CHUNK, Cluster, LONG_TIMEOUT, eventually, pattern, write::content};
 
 fn puts(cluster: &Cluster) -> u32 {
     cluster
@@ -24,7 +24,7 @@ fn puts(cluster: &Cluster) -> u32 {
 }
 
 #[tokio::test]
-async fn up_and_down_again() {
+async fn upload_download_round_trip() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
@@ -72,7 +72,7 @@ async fn up_and_down_again() {
 }
 
 #[tokio::test]
-async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
+async fn resumed_upload_sends_only_missing_chunks() {
     let cluster = Cluster::start(1, 3).await;
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
@@ -139,13 +139,13 @@ async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
         (sent as u64, lines as u64 - 2)
     );
     assert!(
-        uploaded.remarks[0].starts_with("1 of "),
+        uploaded.notices[0].starts_with("1 of "),
         "{:?}",
-        uploaded.remarks
+        uploaded.notices
     );
-    // Metadata was told whose they are now, before the rest was sent.
+    // The reused chunks were attached to the new lease before the rest was sent.
     let receipts = cluster.meta.state.lock().receipts.clone();
-    // The first upload may still be running, so they stay its own too.
+    // The first upload may still be running, so they are attached to its lease too.
     let first = manifest
         .lines()
         .nth(1)
@@ -168,9 +168,9 @@ async fn a_resumed_upload_sends_only_what_is_missing_or_changed() {
 }
 
 #[tokio::test]
-async fn a_failed_download_leaves_nothing() {
+async fn failed_download_leaves_no_temporary_file() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         deadline: Duration::from_secs(1),
         ..cluster.options()
     })
@@ -190,7 +190,7 @@ async fn a_failed_download_leaves_nothing() {
     fs::write(&out, "old").expect("write");
     let error = transfer::download(&dfs, b"f", &out, |_, _| {})
         .await
-        .expect_err("all copies are bad");
+        .expect_err("all replicas are corrupt");
     assert_eq!(error.code, ErrorCode::Io);
     assert_eq!(fs::read(&out).expect("read"), b"old");
     assert_eq!(
@@ -201,7 +201,7 @@ async fn a_failed_download_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_download_gives_nobody_more_access() {
+async fn download_does_not_widen_permissions() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
@@ -272,13 +272,13 @@ async fn holes_are_neither_sent_nor_written() {
 }
 
 #[tokio::test]
-async fn an_upload_needs_no_room_on_the_local_disk() {
+async fn upload_succeeds_without_manifest() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
     fs::write(&source, pattern(3 * CHUNK as usize, 1)).expect("write");
-    // No directory can be made within a file.
+    // A directory cannot be created under a regular file.
     let uploaded = transfer::upload(&dfs, &source, b"f", &source.join("m"), false, |_, _| {})
         .await
         .expect("uploads");
@@ -286,15 +286,15 @@ async fn an_upload_needs_no_room_on_the_local_disk() {
 }
 
 #[tokio::test]
-async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
+async fn upload_recommits_after_concurrent_unlink() {
     let cluster = Cluster::start(1, 3).await;
-    // Client and servers share a thread. If it stands still for a moment, no call may be repeated.
+    // Client and servers share a thread, and a brief stall must not cause a retry.
     let options = Options {
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
     let out = dir.path().join("out");
@@ -311,7 +311,7 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
             .await
             .expect("uploads")
     };
-    assert_eq!(upload(&|_, _| {}).await.remarks, [""; 0]);
+    assert_eq!(upload(&|_, _| {}).await.notices, [""; 0]);
     for replacement in [None, Some(other.0)] {
         let before = puts(&cluster);
         let uploaded = upload(&|done, total| {
@@ -321,9 +321,9 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
         })
         .await;
         assert!(
-            uploaded.remarks[0].contains("published again"),
+            uploaded.notices[0].contains("committed again"),
             "{:?}",
-            uploaded.remarks
+            uploaded.notices
         );
         assert_eq!(puts(&cluster) - before, 5, "each chunk is sent once");
         assert_eq!(
@@ -335,7 +335,7 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
             .expect("downloads");
         assert!(fs::read(&out).expect("read") == data);
     }
-    // A file that was only renamed is not published twice, and neither is one that was removed after its publication.
+    // A file that was only renamed, or was removed after its commit, is not committed twice.
     let ino = dfs.resolve(b"f").await.expect("it is there").ino;
     let renamed = upload(&|done, total| {
         if done == total {
@@ -344,9 +344,9 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
         }
     })
     .await;
-    assert_eq!((renamed.attr.ino, renamed.remarks), (ino, vec![]));
+    assert_eq!((renamed.attr.ino, renamed.notices), (ino, vec![]));
     cluster.meta.state.lock().has_consumer = true;
-    assert_eq!(upload(&|_, _| {}).await.remarks, [""; 0]);
+    assert_eq!(upload(&|_, _| {}).await.notices, [""; 0]);
     assert_eq!(
         dfs.resolve(b"f").await.expect_err("it was removed").code,
         ErrorCode::NotFound
@@ -359,16 +359,16 @@ async fn an_upload_has_its_name_even_if_others_take_it_away_meanwhile() {
 }
 
 #[tokio::test]
-async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resumed_under_the_name() {
+async fn upload_resumes_after_unlink_and_lost_commit_response() {
     let cluster = Cluster::start(1, 3).await;
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
     let manifests = dir.path().join("m");
     let data = pattern(5 * CHUNK as usize, 1);
     fs::write(&source, &data).expect("write");
-    let dfs = Dfs::connect(Options {
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+    let dfs = Client::connect(Options {
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     })
     .await
@@ -376,11 +376,11 @@ async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resume
     let progress = |done, total| {
         if done == total {
             cluster.meta.set_name(b"f", None);
-            // The answer to the publication never arrives.
+            // The commit response never arrives.
             cluster
                 .meta
                 .mutate_delay_ms
-                .store(PATIENT.as_millis() as u64, Ordering::SeqCst);
+                .store(LONG_TIMEOUT.as_millis() as u64, Ordering::SeqCst);
         }
     };
     let is_published = || {
@@ -388,8 +388,8 @@ async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resume
         cluster.meta.state.lock().applied.iter().any(is_commit)
     };
     tokio::select! {
-        _ = transfer::upload(&dfs, &source, b"f", &manifests, false, progress) => panic!("it got an answer"),
-        () = eventually("it is published", is_published) => {}
+        _ = transfer::upload(&dfs, &source, b"f", &manifests, false, progress) => panic!("the commit got a response"),
+        () = eventually("the file is committed", is_published) => {}
     }
     drop(dfs);
     cluster.meta.expire_sessions();
@@ -406,14 +406,14 @@ async fn an_upload_that_dies_before_it_knows_that_its_file_has_no_name_is_resume
     assert!(content(&dfs, dfs.resolve(b"f").await.expect("it is there").ino).await == data);
 }
 
-async fn directory(dfs: &Dfs, parent: InodeId, name: &[u8]) -> InodeId {
+async fn directory(dfs: &Client, parent: InodeId, name: &[u8]) -> InodeId {
     dfs.mkdir(parent, name, 0o755, 0, 0)
         .await
         .expect("made")
         .ino
 }
 
-async fn file(dfs: &Dfs, parent: InodeId, name: &[u8], data: &[u8]) {
+async fn file(dfs: &Client, parent: InodeId, name: &[u8], data: &[u8]) {
     let created = dfs
         .create(parent, name, NewFile::default())
         .await
@@ -421,13 +421,13 @@ async fn file(dfs: &Dfs, parent: InodeId, name: &[u8], data: &[u8]) {
     let writer = dfs.open_new_writer(&created).await.expect("opens");
     writer.write_at(0, data).await.expect("written");
     writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published");
 }
 
 #[tokio::test]
-async fn what_is_replaced_during_a_clone_is_cloned_and_what_is_removed_is_not() {
+async fn clone_follows_replaced_entries_and_skips_removed_ones() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let tree = directory(&dfs, InodeId::ROOT, b"tree").await;
@@ -462,7 +462,7 @@ async fn what_is_replaced_during_a_clone_is_cloned_and_what_is_removed_is_not() 
 }
 
 #[tokio::test]
-async fn a_directory_that_is_replaced_before_it_is_listed_is_cloned() {
+async fn clone_follows_directory_replaced_before_listing() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let tree = directory(&dfs, InodeId::ROOT, b"tree").await;
@@ -472,7 +472,7 @@ async fn a_directory_that_is_replaced_before_it_is_listed_is_cloned() {
         let new = directory(&dfs, InodeId::ROOT, new).await;
         file(&dfs, new, b"new", b"new").await;
     }
-    // Both have copies when one of them is listed. Then both are replaced.
+    // Both directories have been created when the first is listed. Then both are replaced.
     cluster
         .meta
         .state

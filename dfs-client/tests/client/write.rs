@@ -1,17 +1,17 @@
-//! Writers: pieces, failures, memory.
+//! The write path: chunking, commits, failures and memory use.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use dfs_client::{Dfs, NewFile, Options, Writer};
+use dfs_client::{Client, NewFile, Options, FileWriter};
 use dfs_common::{ErrorCode, InodeId, SetAttr, SetTime};
 use dfs_proto::v1::mutate_request::Op;
 use tokio::time::timeout;
 
-use crate::{CHUNK, Cluster, LIMIT, PATIENT, eventually, pattern};
+use crate::{CHUNK, Cluster, TEST_TIMEOUT, LONG_TIMEOUT, eventually, pattern};
 
 const ROOT: InodeId = InodeId::ROOT;
 
-async fn create(dfs: &Dfs, name: &str) -> Writer {
+async fn create(dfs: &Client, name: &str) -> FileWriter {
     let created = dfs
         .create(ROOT, name.as_bytes(), NewFile::default())
         .await
@@ -19,21 +19,21 @@ async fn create(dfs: &Dfs, name: &str) -> Writer {
     dfs.open_new_writer(&created).await.expect("opens")
 }
 
-pub(crate) async fn content(dfs: &Dfs, ino: InodeId) -> Vec<u8> {
+pub(crate) async fn content(dfs: &Client, ino: InodeId) -> Vec<u8> {
     let reader = dfs.open_reader(ino).await.expect("opens");
     let len = usize::try_from(reader.size()).expect("small");
     reader.read_at(0, len).await.expect("reads").concat()
 }
 
 #[tokio::test]
-async fn an_empty_file_is_published() {
+async fn empty_file_is_committed() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "empty").await;
-    assert!(writer.is_dirty(), "it must be published once");
+    assert!(writer.is_dirty(), "a new file needs a first commit");
     assert_eq!(
         writer
-            .publish(SetAttr::default())
+            .commit(SetAttr::default())
             .await
             .expect("published")
             .size,
@@ -43,24 +43,24 @@ async fn an_empty_file_is_published() {
     assert_eq!(content(&dfs, writer.ino()).await, b"");
     let commits = cluster.meta.calls("mutate");
     writer
-        .publish(SetAttr::default())
+        .commit(SetAttr::default())
         .await
         .expect("nothing to do");
     assert_eq!(cluster.meta.calls("mutate"), commits);
     writer.finish().await;
     drop(writer);
-    eventually("nothing is pending", || cluster.meta.pending() == 0).await;
+    eventually("all write leases are released", || cluster.meta.pending() == 0).await;
 }
 
 #[tokio::test]
-async fn an_empty_file_that_has_lost_its_name_can_still_be_written() {
+async fn empty_file_stays_writable_after_losing_create_race() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
     let other = create(&dfs, "other").await;
     cluster.meta.set_name(b"f", Some(other.ino().0));
     let refused = writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect_err("the name belongs to another file");
     assert_eq!(refused.code, ErrorCode::AlreadyExists);
@@ -70,7 +70,7 @@ async fn an_empty_file_that_has_lost_its_name_can_still_be_written() {
         .expect("the writer has not failed");
     assert_eq!(
         writer
-            .publish(SetAttr::default())
+            .commit(SetAttr::default())
             .await
             .expect("published")
             .size,
@@ -79,7 +79,7 @@ async fn an_empty_file_that_has_lost_its_name_can_still_be_written() {
 }
 
 #[tokio::test]
-async fn sizes_around_a_chunk() {
+async fn sizes_around_chunk_boundary() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let chunk = CHUNK as usize;
@@ -97,7 +97,7 @@ async fn sizes_around_a_chunk() {
             data
         );
         let attr = writer
-            .publish_and_finish(SetAttr {
+            .commit_and_finish(SetAttr {
                 mtime: Some(SetTime::At(77)),
                 ..SetAttr::default()
             })
@@ -120,7 +120,7 @@ async fn appends_and_rewrites_share_untouched_chunks() {
     let mut data = pattern(4 * CHUNK as usize + 100, 1);
     writer.write_at(0, &data).await.expect("written");
     let ino = writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published")
         .ino;
@@ -137,7 +137,7 @@ async fn appends_and_rewrites_share_untouched_chunks() {
         .await
         .expect("written");
     data[CHUNK as usize + 3..][..6].copy_from_slice(b"middle");
-    writer.publish(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, ino).await == data);
     let after = cluster.meta.replicated(ino.0);
     let shared: Vec<bool> = before
@@ -146,14 +146,14 @@ async fn appends_and_rewrites_share_untouched_chunks() {
         .map(|(a, b)| a.chunk_id == b.chunk_id)
         .collect();
     assert_eq!(shared, [true, false, true, true, false]);
-    // A write after the version was ended opens another one.
+    // A write after the lease was released acquires a new one.
     writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("nothing new");
     writer.write_at(0, b"again").await.expect("written");
     data[..5].copy_from_slice(b"again");
-    writer.publish(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, ino).await == data);
 }
 
@@ -165,7 +165,7 @@ async fn holes_are_not_stored_and_read_as_zeros() {
     let end = 10 * u64::from(CHUNK);
     writer.write_at(end, b"x").await.expect("written");
     writer.truncate(end + 100).await.expect("extended");
-    let attr = writer.publish(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("published");
     let mut expected = vec![0; usize::try_from(end).expect("small") + 100];
     expected[usize::try_from(end).expect("small")] = b'x';
     assert!(content(&dfs, attr.ino).await == expected);
@@ -178,14 +178,14 @@ async fn holes_are_not_stored_and_read_as_zeros() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_at_many_places_at_once_is_sent_once() {
+async fn interleaved_writes_upload_each_chunk_once() {
     let cluster = Cluster::start(1, 3).await;
     let options = Options {
-        deadline: PATIENT,
-        rpc_timeout: PATIENT,
+        deadline: LONG_TIMEOUT,
+        rpc_timeout: LONG_TIMEOUT,
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let writer = create(&dfs, "download").await;
     // Sixteen parts of two chunks each, as download programs write them.
     let part = 2 * CHUNK as usize;
@@ -200,7 +200,7 @@ async fn a_file_that_is_written_at_many_places_at_once_is_sent_once() {
                 .expect("written");
         }
     }
-    let attr = writer.publish(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, attr.ino).await == data);
     let stored: u32 = cluster
         .storage
@@ -211,7 +211,7 @@ async fn a_file_that_is_written_at_many_places_at_once_is_sent_once() {
 }
 
 #[tokio::test]
-async fn what_was_cut_off_does_not_come_back() {
+async fn truncated_data_does_not_reappear() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
@@ -219,13 +219,13 @@ async fn what_was_cut_off_does_not_come_back() {
         .write_at(0, &vec![9; 2 * CHUNK as usize])
         .await
         .expect("written");
-    writer.publish(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("published");
     writer.truncate(u64::from(CHUNK) + 10).await.expect("cut");
     writer
         .truncate(2 * u64::from(CHUNK))
         .await
         .expect("extended");
-    let attr = writer.publish(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("published");
     let mut expected = vec![9; CHUNK as usize + 10];
     expected.resize(2 * CHUNK as usize, 0);
     assert!(content(&dfs, attr.ino).await == expected);
@@ -236,8 +236,8 @@ async fn what_was_cut_off_does_not_come_back() {
     writer.write_at(0, b"still fine").await.expect("not failed");
 }
 
-/// How many chunks each publication listed, and whether these were only the changed ones.
-fn publications(cluster: &Cluster) -> Vec<(usize, bool)> {
+/// Returns, for each commit, how many chunks it listed and whether it was incremental.
+fn commits(cluster: &Cluster) -> Vec<(usize, bool)> {
     let listed = |(_, _, op): &(u64, u64, Op)| match op {
         Op::CommitFile(commit) => Some((commit.chunks.len(), false)),
         Op::CommitChanges(commit) => Some((commit.chunks.len(), true)),
@@ -254,27 +254,27 @@ fn publications(cluster: &Cluster) -> Vec<(usize, bool)> {
 }
 
 #[tokio::test]
-async fn a_large_file_is_published_by_its_changes() {
+async fn large_file_is_committed_incrementally() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
     let mut expected = pattern(10 * CHUNK as usize, 1);
     writer.write_at(0, &expected).await.expect("written");
     let ino = writer
-        .publish(SetAttr::default())
+        .commit(SetAttr::default())
         .await
         .expect("published")
         .ino;
-    let change = async |writer: &Writer, expected: &mut Vec<u8>, at: u32| {
+    let change = async |writer: &FileWriter, expected: &mut Vec<u8>, at: u32| {
         writer
             .write_at(u64::from(at * CHUNK), b"changed")
             .await
             .expect("written");
         expected[(at * CHUNK) as usize..][..7].copy_from_slice(b"changed");
-        writer.publish(SetAttr::default()).await.expect("published");
+        writer.commit(SetAttr::default()).await.expect("published");
     };
     change(&writer, &mut expected, 3).await;
-    // A hole behind the end and a cut.
+    // Extend with a hole, then truncate.
     writer
         .truncate(u64::from(14 * CHUNK))
         .await
@@ -283,19 +283,19 @@ async fn a_large_file_is_published_by_its_changes() {
     expected.resize(13 * CHUNK as usize, 0);
     change(&writer, &mut expected, 0).await;
     assert!(content(&dfs, ino).await == expected);
-    // The first publication of another writer refers to what it has opened.
+    // Another writer's first commit is based on the version that it opened.
     let other = dfs.open_writer(ino, false).await.expect("opened");
     change(&other, &mut expected, 12).await;
     assert!(content(&dfs, ino).await == expected);
     assert_eq!(
-        publications(&cluster),
+        commits(&cluster),
         [(10, false), (1, true), (2, true), (1, true)]
     );
 
-    // The first writer does not know what the other one has published, so it has to list everything.
+    // The first writer's base is now outdated, so it falls back to a full commit.
     writer.write_at(0, b"mine").await.expect("written");
-    writer.publish(SetAttr::default()).await.expect("published");
-    assert_eq!(publications(&cluster)[4..], [(1, true), (11, false)]);
+    writer.commit(SetAttr::default()).await.expect("published");
+    assert_eq!(commits(&cluster)[4..], [(1, true), (11, false)]);
     expected[..4].copy_from_slice(b"mine");
     expected[12 * CHUNK as usize..].fill(0);
     assert!(content(&dfs, ino).await == expected);
@@ -313,16 +313,16 @@ async fn an_old_metadata_node_gets_whole_lists() {
         .expect("written");
     for _ in 0..3 {
         writer.write_at(0, b"x").await.expect("written");
-        writer.publish(SetAttr::default()).await.expect("published");
+        writer.commit(SetAttr::default()).await.expect("published");
     }
     assert_eq!(
-        publications(&cluster),
+        commits(&cluster),
         [(9, false), (1, true), (9, false), (9, false)]
     );
 }
 
 #[tokio::test]
-async fn a_failed_primary_means_a_new_attempt_elsewhere() {
+async fn failed_primary_is_retried_with_new_placement() {
     let cluster = Cluster::start(1, 4).await;
     let dfs = cluster.connect().await;
     cluster.storage[1].disk.fail_puts.store(2, Ordering::SeqCst);
@@ -330,7 +330,7 @@ async fn a_failed_primary_means_a_new_attempt_elsewhere() {
     let writer = create(&dfs, "f").await;
     let data = pattern(20 * CHUNK as usize, 3);
     writer.write_at(0, &data).await.expect("written");
-    let attr = writer.publish(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, attr.ino).await == data);
     for chunk in cluster.meta.replicated(attr.ino.0) {
         assert!(
@@ -341,49 +341,49 @@ async fn a_failed_primary_means_a_new_attempt_elsewhere() {
     }
 }
 
-/// Neither it nor the others look broken to the metadata, which names it first again and again.
+/// All nodes look healthy to the leader, which keeps choosing the partitioned one as primary.
 #[tokio::test]
-async fn a_node_that_reaches_no_other_does_not_receive_chunks_first() {
+async fn partitioned_node_is_not_used_as_primary() {
     let cluster = Cluster::start(1, 3).await;
     cluster.meta.state.lock().preferred = Some(1);
     cluster.storage[0]
         .disk
-        .is_cut_off
+        .is_partitioned
         .store(true, Ordering::SeqCst);
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
     let data = pattern(3 * CHUNK as usize, 3);
     writer.write_at(0, &data).await.expect("written");
-    let attr = writer.publish(SetAttr::default()).await.expect("published");
+    let attr = writer.commit(SetAttr::default()).await.expect("published");
     assert!(content(&dfs, attr.ino).await == data);
 }
 
 #[tokio::test]
-async fn too_few_nodes_end_in_an_error_within_the_deadline_and_the_old_content_stays() {
+async fn commit_without_quorum_fails_and_keeps_old_content() {
     let cluster = Cluster::start(1, 3).await;
     let options = Options {
         deadline: Duration::from_secs(5),
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let writer = create(&dfs, "f").await;
     writer.write_at(0, b"old").await.expect("written");
     let ino = writer
-        .publish(SetAttr::default())
+        .commit(SetAttr::default())
         .await
         .expect("published")
         .ino;
     cluster.storage[0].kill();
     cluster.storage[1].kill();
     writer.write_at(0, b"new").await.expect("buffered");
-    let published = timeout(LIMIT, writer.publish(SetAttr::default()))
+    let published = timeout(TEST_TIMEOUT, writer.commit(SetAttr::default()))
         .await
         .expect("ends");
     let error = published.expect_err("one node is not a quorum");
     assert_eq!(error.errno(), 5);
     assert_eq!(
         writer
-            .publish(SetAttr::default())
+            .commit(SetAttr::default())
             .await
             .expect_err("repeated"),
         error
@@ -393,7 +393,7 @@ async fn too_few_nodes_end_in_an_error_within_the_deadline_and_the_old_content_s
 }
 
 #[tokio::test]
-async fn a_full_cluster_is_enospc() {
+async fn full_cluster_returns_enospc() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     cluster.meta.state.lock().allocate_error = Some(ErrorCode::NoSpace);
@@ -401,7 +401,7 @@ async fn a_full_cluster_is_enospc() {
     writer.write_at(0, b"x").await.expect("buffered");
     assert_eq!(
         writer
-            .publish(SetAttr::default())
+            .commit(SetAttr::default())
             .await
             .expect_err("full")
             .code,
@@ -412,14 +412,14 @@ async fn a_full_cluster_is_enospc() {
         ErrorCode::NoSpace
     );
     drop(writer);
-    eventually("the pending version is ended", || {
+    eventually("the write lease is released", || {
         cluster.meta.pending() == 0
     })
     .await;
 }
 
 #[tokio::test]
-async fn an_aborted_writer_publishes_nothing() {
+async fn aborted_writer_commits_nothing() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "f").await;
@@ -428,8 +428,8 @@ async fn an_aborted_writer_publishes_nothing() {
         .await
         .expect("written");
     writer.abort().await;
-    assert!(writer.publish(SetAttr::default()).await.is_err());
-    eventually("the pending version is ended", || {
+    assert!(writer.commit(SetAttr::default()).await.is_err());
+    eventually("the write lease is released", || {
         cluster.meta.pending() == 0
     })
     .await;
@@ -445,7 +445,7 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
         .iter()
         .for_each(|node| node.disk.delay_ms.store(5, Ordering::SeqCst));
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         memory_bytes: memory,
         ..cluster.options()
     })
@@ -457,7 +457,7 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
         tasks.spawn(async move {
             let writer = create(&dfs, &format!("f{i}")).await;
             let data = pattern(4 << 20, i);
-            // Even writers go on, odd ones jump.
+            // Even-numbered writers are sequential, odd-numbered ones random.
             for (n, piece) in data.chunks(64 << 10).enumerate() {
                 let n = if i % 2 == 0 { n } else { (n * 37) % 64 };
                 let _ = piece;
@@ -468,7 +468,7 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
                     .expect("written");
             }
             let ino = writer
-                .publish(SetAttr::default())
+                .commit(SetAttr::default())
                 .await
                 .expect("published")
                 .ino;
@@ -484,22 +484,22 @@ async fn the_memory_budget_holds_for_many_writers_on_slow_nodes() {
     for (ino, data) in files {
         assert!(content(&dfs, ino).await == data);
     }
-    eventually("everything is given back", || dfs.memory_usage().0 == 0).await;
+    eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
 }
 
 #[tokio::test]
-async fn memory_does_not_grow_with_the_number_of_files_that_are_open_for_writing() {
+async fn memory_does_not_grow_with_open_writers() {
     let chunk = 256 << 10;
     let cluster = Cluster::with_chunk_size(1, 3, chunk).await;
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         memory_bytes: memory,
         ..cluster.options()
     })
     .await
     .expect("connects");
     let mut files = Vec::new();
-    // Each keeps a part of a chunk: in all six times the memory.
+    // Each writer holds a partial chunk, six times the memory limit in total.
     for i in 0..128 {
         let writer = create(&dfs, &format!("f{i}")).await;
         let data = pattern(200 << 10, i);
@@ -525,7 +525,7 @@ async fn memory_does_not_grow_with_the_number_of_files_that_are_open_for_writing
     }
     for (writer, data) in &files {
         let attr = writer
-            .publish_and_finish(SetAttr::default())
+            .commit_and_finish(SetAttr::default())
             .await
             .expect("published");
         assert!(content(&dfs, attr.ino).await == *data);
@@ -535,9 +535,9 @@ async fn memory_does_not_grow_with_the_number_of_files_that_are_open_for_writing
 }
 
 #[tokio::test]
-async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short() {
+async fn eviction_does_not_poison_clean_writer_of_expired_session() {
     let cluster = Cluster::with_chunk_size(1, 3, 256 << 10).await;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         memory_bytes: 1 << 20,
         ..cluster.options()
     })
@@ -545,10 +545,10 @@ async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short
     .expect("connects");
     let idle = create(&dfs, "log").await;
     idle.write_at(0, b"synced").await.expect("written");
-    idle.publish(SetAttr::default()).await.expect("published");
+    idle.commit(SetAttr::default()).await.expect("published");
     cluster.meta.expire_sessions();
     let mut others = Vec::new();
-    // Together they need far more than the memory, so open chunks of other files are looked for.
+    // Together they far exceed the budget, which triggers eviction of other files' chunks.
     for i in 0..32 {
         let writer = create(&dfs, &format!("f{i}")).await;
         writer
@@ -557,15 +557,15 @@ async fn an_idle_file_whose_session_has_ended_does_not_fail_when_memory_is_short
             .expect("written");
         others.push(writer);
     }
-    assert!(idle.has_ended() && !idle.is_dirty());
+    assert!(idle.is_session_expired() && !idle.is_dirty());
     assert_eq!(idle.failure(), None);
 }
 
 #[tokio::test]
-async fn writers_that_have_lost_their_session_give_their_memory_back() {
+async fn writers_of_expired_session_release_memory() {
     let cluster = Cluster::with_chunk_size(1, 3, 256 << 10).await;
     let memory = 4 << 20;
-    let dfs = Dfs::connect(Options {
+    let dfs = Client::connect(Options {
         memory_bytes: memory,
         ..cluster.options()
     })
@@ -583,11 +583,11 @@ async fn writers_that_have_lost_their_session_give_their_memory_back() {
     cluster.meta.expire_sessions();
     let writer = create(&dfs, "new").await;
     let data = pattern(200 << 10, 99);
-    assert!(lost.iter().all(|writer| writer.has_ended()));
+    assert!(lost.iter().all(|writer| writer.is_session_expired()));
     writer.write_at(0, &data).await.expect("written");
     assert!(dfs.memory_usage().0 < memory, "{:?}", dfs.memory_usage());
     let attr = writer
-        .publish_and_finish(SetAttr::default())
+        .commit_and_finish(SetAttr::default())
         .await
         .expect("published");
     assert!(content(&dfs, attr.ino).await == data);
@@ -596,17 +596,17 @@ async fn writers_that_have_lost_their_session_give_their_memory_back() {
     }
 }
 
-/// Publishes what was written so far, as a mount does for a log that stays open.
-async fn save(dfs: &Dfs, writer: &Writer) -> Result<Option<u64>, ErrorCode> {
+/// Runs a background commit, as a mount does for a log file that stays open.
+async fn background_commit(dfs: &Client, writer: &FileWriter) -> Result<Option<u64>, ErrorCode> {
     let current = dfs.getattr(writer.ino()).await.expect("exists").file_id;
-    let saved = writer.save(current, SetAttr::default(), || true).await;
+    let saved = writer.background_commit(current, SetAttr::default(), || true).await;
     saved
         .map(|attr| attr.map(|attr| attr.size))
         .map_err(|error| error.code)
 }
 
 #[tokio::test]
-async fn what_is_appended_is_saved_in_parts() {
+async fn background_commits_of_appends_are_incremental() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let writer = create(&dfs, "log").await;
@@ -614,14 +614,14 @@ async fn what_is_appended_is_saved_in_parts() {
     writer.append(&expected).await.expect("written");
     assert_eq!(
         writer
-            .save(None, SetAttr::default(), || false)
+            .background_commit(None, SetAttr::default(), || false)
             .await
             .expect("asked"),
         None
     );
-    assert_eq!(save(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
+    assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
     assert_eq!(
-        save(&dfs, &writer).await,
+        background_commit(&dfs, &writer).await,
         Ok(None),
         "nothing was written since"
     );
@@ -637,12 +637,12 @@ async fn what_is_appended_is_saved_in_parts() {
             !writer.is_dirty() && content(&dfs, writer.ino()).await == expected,
             "{turn}"
         );
-        // In one chunk, and over a border.
+        // Within one chunk, and across a chunk boundary.
         let more = pattern(if turn == 2 { CHUNK as usize } else { 7 }, turn);
         let before = gets();
         writer.append(&more).await.expect("appended");
         expected.extend(more);
-        assert_eq!(save(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
+        assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(expected.len() as u64)));
         assert_eq!(
             gets(),
             before,
@@ -650,59 +650,59 @@ async fn what_is_appended_is_saved_in_parts() {
         );
     }
     assert_eq!(
-        publications(&cluster),
+        commits(&cluster),
         [(11, true), (1, true), (1, true), (2, true), (1, true)],
         "only what was changed"
     );
     writer.truncate(5).await.expect("cut");
     writer.append(b"end").await.expect("appended");
-    writer.publish(SetAttr::default()).await.expect("published");
+    writer.commit(SetAttr::default()).await.expect("published");
     expected.truncate(5);
     expected.extend(b"end");
     assert!(content(&dfs, writer.ino()).await == expected);
 }
 
 #[tokio::test]
-async fn a_save_replaces_nothing_that_others_have_published() {
+async fn background_commit_never_overwrites_other_commits() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
     let new = create(&dfs, "new").await;
     let other = create(&dfs, "other").await;
     new.append(b"mine").await.expect("appended");
     cluster.meta.set_name(b"new", Some(other.ino().0));
-    assert_eq!(save(&dfs, &new).await, Err(ErrorCode::AlreadyExists));
-    other.publish(SetAttr::default()).await.expect("published");
+    assert_eq!(background_commit(&dfs, &new).await, Err(ErrorCode::AlreadyExists));
+    other.commit(SetAttr::default()).await.expect("published");
     let late = dfs.open_writer(other.ino(), false).await.expect("opened");
     late.append(b"mine").await.expect("appended");
     let before = dfs.getattr(other.ino()).await.expect("exists").file_id;
     other.append(b"theirs").await.expect("appended");
-    other.publish(SetAttr::default()).await.expect("published");
+    other.commit(SetAttr::default()).await.expect("published");
     assert_eq!(
-        save(&dfs, &late).await,
+        background_commit(&dfs, &late).await,
         Ok(None),
         "nothing is stored in vain"
     );
     let refused = late
-        .save(before, SetAttr::default(), || true)
+        .background_commit(before, SetAttr::default(), || true)
         .await
-        .expect_err("published after the question");
-    assert_eq!(refused.code, ErrorCode::Stale);
+        .expect_err("another client committed after the version was fetched");
+    assert_eq!(refused.code, ErrorCode::VersionConflict);
     assert_eq!(content(&dfs, late.ino()).await, b"theirs");
-    late.publish(SetAttr::default()).await.expect("published");
+    late.commit(SetAttr::default()).await.expect("published");
     late.append(b" again").await.expect("appended");
-    assert_eq!(save(&dfs, &late).await, Ok(Some(10)));
+    assert_eq!(background_commit(&dfs, &late).await, Ok(Some(10)));
     assert_eq!(content(&dfs, late.ino()).await, b"mine again");
 }
 
 #[tokio::test]
-async fn the_last_save_is_tried_at_once_and_harms_nobody() {
+async fn takeover_commit_ignores_backoff() {
     let cluster = Cluster::start(1, 3).await;
     let options = Options {
-        deadline: LIMIT,
+        deadline: TEST_TIMEOUT,
         retry_attempts_max: Some(2),
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let writer = create(&dfs, "new").await;
     writer.write_at(0, b"one ").await.expect("written");
     let fail_puts = |times| {
@@ -712,20 +712,20 @@ async fn the_last_save_is_tried_at_once_and_harms_nobody() {
             .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
     };
     fail_puts(u32::MAX);
-    save(&dfs, &writer).await.expect_err("cannot be stored");
+    background_commit(&dfs, &writer).await.expect_err("cannot be stored");
     writer
-        .save_last(None, SetAttr::default())
+        .commit_before_takeover(None, SetAttr::default())
         .await
         .expect_err("cannot be stored");
     fail_puts(0);
     writer.write_at(4, b"two").await.expect("written");
     assert_eq!(
-        save(&dfs, &writer).await,
+        background_commit(&dfs, &writer).await,
         Ok(None),
-        "it is too early for another attempt"
+        "still in backoff"
     );
     let saved = writer
-        .save_last(None, SetAttr::default())
+        .commit_before_takeover(None, SetAttr::default())
         .await
         .expect("saved");
     assert_eq!(saved.map(|attr| attr.size), Some(7));
@@ -733,14 +733,14 @@ async fn the_last_save_is_tried_at_once_and_harms_nobody() {
 }
 
 #[tokio::test]
-async fn a_save_that_fails_harms_nobody() {
+async fn failed_background_commit_does_not_poison_writer() {
     let cluster = Cluster::start(1, 3).await;
     let options = Options {
-        deadline: LIMIT,
+        deadline: TEST_TIMEOUT,
         retry_attempts_max: Some(2),
         ..cluster.options()
     };
-    let dfs = Dfs::connect(options).await.expect("connects");
+    let dfs = Client::connect(options).await.expect("connects");
     let one = create(&dfs, "one").await;
     let two = create(&dfs, "two").await;
     one.append(b"one ").await.expect("appended");
@@ -752,26 +752,26 @@ async fn a_save_that_fails_harms_nobody() {
             .for_each(|node| node.disk.fail_puts.store(times, Ordering::SeqCst))
     };
     fail_puts(u32::MAX);
-    save(&dfs, &one).await.expect_err("cannot be stored");
+    background_commit(&dfs, &one).await.expect_err("cannot be stored");
     fail_puts(0);
-    cluster.meta.lose_answers.store(u32::MAX, Ordering::SeqCst);
-    save(&dfs, &two).await.expect_err("no answer");
-    cluster.meta.lose_answers.store(0, Ordering::SeqCst);
+    cluster.meta.lose_responses.store(u32::MAX, Ordering::SeqCst);
+    background_commit(&dfs, &two).await.expect_err("no response");
+    cluster.meta.lose_responses.store(0, Ordering::SeqCst);
     assert_eq!(
         content(&dfs, two.ino()).await,
         b"one ",
-        "it was published all the same"
+        "the commit was applied anyway"
     );
     for writer in [one, two] {
         writer.append(b"two").await.expect("appended");
         assert_eq!(
-            save(&dfs, &writer).await,
+            background_commit(&dfs, &writer).await,
             Ok(None),
-            "it is too early for another attempt"
+            "still in backoff"
         );
-        writer.publish(SetAttr::default()).await.expect("published");
+        writer.commit(SetAttr::default()).await.expect("published");
         writer.append(b" three").await.expect("appended");
-        assert_eq!(save(&dfs, &writer).await, Ok(Some(13)));
+        assert_eq!(background_commit(&dfs, &writer).await, Ok(Some(13)));
         assert_eq!(content(&dfs, writer.ino()).await, b"one two three");
     }
 }

@@ -1,43 +1,45 @@
-//! The operations that the file system needs from a cluster. Tests replace the cluster by one in memory.
+//! The cluster operations that the file system needs. Unit tests substitute an in-memory
+//! implementation.
 
 use std::{future::Future, sync::Arc};
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, Created, Dfs, DirPage, Error, LockRequest, NewFile, NewNode, Pin, Reader,
-    RenameFlags, Seek, StatFs, Writer,
+    ClusterClock, CreatedFile, Client, DirPage, Error, LockRequest, NewFile, NewNode, VersionPin, FileReader,
+    RenameFlags, Seek, StatFs, FileWriter,
 };
 use dfs_common::{Attr, FileId, InodeId, Layout, SetAttr, lock::Lock};
 use dfs_proto::convert::NodeAddress;
 
 pub(crate) type Outcome<T> = Result<T, Error>;
 
-/// An open version, which never changes.
+/// An open, immutable version of a file.
 pub(crate) trait VersionReader: Send + Sync + 'static {
     /// Attributes at the time of opening.
     fn attr(&self) -> &Attr;
-    /// The chunks of this version, and the nodes that have them.
+    /// The chunks of this version and their replicas.
     fn layout(&self) -> &Layout;
-    /// Returns verified bytes; fewer than `len` only at the end.
+    /// Returns verified bytes; fewer than `len` only at the end of the file.
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = Outcome<Vec<Bytes>>> + Send;
     /// Finds the next data or hole; `None` if there is none.
     fn seek(&self, offset: u64, what: Seek) -> Option<u64>;
-    /// Another reader of the same version, with read-ahead of its own.
+    /// Creates another reader of the same version with its own read-ahead.
     fn apart(&self) -> Self;
 }
 
-/// A version that is being written; see [`Writer`] for the details.
+/// A version that is being written. The methods mirror those of the client's file writer.
 pub(crate) trait VersionWriter: Send + Sync + 'static {
-    /// Versions whose chunks can be shared.
+    /// The reader type whose chunks this writer can share.
     type Reader: VersionReader;
 
-    /// Waits while memory is short.
+    /// Writes at `offset`; waits while the memory budget is exhausted.
     fn write_at(&self, offset: u64, data: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
     /// Writes at the end, after all earlier writes are done.
     fn append(&self, data: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
-    /// Reads the content written so far, published or not.
+    /// Reads the current content, including uncommitted data.
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = Outcome<Vec<Bytes>>> + Send;
-    /// Takes over whole chunks; returns how many bytes they cover from the start of the range.
+    /// Shares whole chunks of `from`; returns the number of bytes covered from the start of the
+    /// range.
     fn share_from(
         &self,
         from: &Self::Reader,
@@ -55,62 +57,62 @@ pub(crate) trait VersionWriter: Send + Sync + 'static {
     fn size(&self) -> u64;
     /// Size of the chunks of this file, bytes.
     fn chunk_size(&self) -> u64;
-    /// Attributes of the version that was published last, or that the writer started from.
+    /// Attributes of the last committed version, or of the base version.
     fn attr(&self) -> impl Future<Output = Attr> + Send;
-    /// Attributes of the directory after the publication that was just answered, if they are known.
+    /// Takes the parent directory's attributes returned by the last commit, if any.
     fn take_dir(&self) -> Option<Attr>;
-    /// Makes the writer fail, because a part of the data could not be written.
+    /// Puts the writer into the failed state, because some data could not be written.
     fn spoil(&self, why: &str);
-    /// Whether there are unpublished changes.
+    /// Whether there are uncommitted changes.
     fn is_dirty(&self) -> bool;
-    /// Whether the cluster knows this writer, and therefore keeps the file if its name is removed.
+    /// Whether the writer holds a write lease, which keeps the file alive after an unlink.
     fn is_held(&self) -> bool;
-    /// Announces this writer to the cluster.
+    /// Acquires the write lease.
     fn hold(&self) -> impl Future<Output = Outcome<()>> + Send;
-    /// Whether the session has ended, so that all later writes fail.
+    /// Whether the session has expired, so that all later writes fail.
     fn has_ended(&self) -> bool;
-    /// Whether the session may have ended without this mount knowing it. Reads a clock.
+    /// Whether the session may have expired unnoticed. Reads a clock.
     fn may_have_ended(&self) -> bool;
-    /// Finds out whether the session has ended, if it may have.
+    /// Checks with the cluster whether the session is still valid, if that is uncertain.
     fn confirm(&self) -> impl Future<Output = ()> + Send;
     /// The error with which the writer has failed, if any.
     fn failure(&self) -> Option<Error>;
-    /// Makes the content durable and visible to all.
+    /// Makes the content durable and visible to all mounts.
     fn publish(&self, set: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
-    /// Publishes the content for a program that has not asked for it.
+    /// Commits in the background, without an application having requested it.
     fn save(
         &self,
         current: Option<FileId>,
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
     ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
-    /// Publishes the content before another process takes over.
+    /// Commits before a mount takeover.
     fn save_last(
         &self,
         current: Option<FileId>,
         set: SetAttr,
     ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
-    /// Whether a save that has not been answered may have published `version`.
+    /// Whether an unacknowledged background commit may have produced `version`.
     fn may_have_saved(&self, version: FileId) -> bool;
-    /// Publishes the content and ends the pending version.
+    /// Commits and releases the write lease.
     fn publish_and_finish(&self, set: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
-    /// Ends the pending version.
+    /// Releases the write lease.
     fn finish(&self) -> impl Future<Output = ()> + Send;
-    /// Discards unpublished changes and ends the pending version.
+    /// Discards uncommitted changes and releases the write lease.
     fn abort(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// A cluster; see [`Dfs`] for the details.
+/// A cluster. The methods mirror those of the client.
 pub(crate) trait Backend: Send + Sync + 'static {
     type Reader: VersionReader;
     type Writer: VersionWriter<Reader = Self::Reader>;
-    /// Keeps a version from being deleted.
+    /// Protects a version from deletion until dropped.
     type Pin: Send + Sync;
 
-    /// The cluster's time.
+    /// The cluster clock.
     fn clock(&self) -> Arc<ClusterClock>;
     fn lookup(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Attr>> + Send;
-    /// Finds the name as other mounts see it.
+    /// Looks up a name as other mounts see it.
     fn lookup_published(
         &self,
         parent: InodeId,
@@ -143,7 +145,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         parent: InodeId,
         name: &[u8],
         file: NewFile,
-    ) -> impl Future<Output = Outcome<Created>> + Send;
+    ) -> impl Future<Output = Outcome<CreatedFile>> + Send;
     fn mkdir(
         &self,
         parent: InodeId,
@@ -195,7 +197,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     fn pin(&self, version: FileId) -> Self::Pin;
     fn open_new_writer(
         &self,
-        created: &Created,
+        created: &CreatedFile,
     ) -> impl Future<Output = Outcome<Self::Writer>> + Send;
     fn open_writer(
         &self,
@@ -218,16 +220,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         request: LockRequest,
     ) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
     fn give_up_lock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = ()> + Send;
-    /// Releases a lock that was granted, but refused to its owner.
+    /// Releases a lock that the leader granted but the mount did not hand to its owner.
     fn take_back_lock(&self, ino: InodeId, request: LockRequest)
     -> impl Future<Output = ()> + Send;
     /// Whether the owner has an exclusive lock in the range of `request`.
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool;
-    /// Whether the owner believes that it has a lock on the file that has ended with its session.
+    /// Whether the owner had a lock on the file that was lost when its session expired.
     fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool;
 }
 
-impl VersionReader for Reader {
+impl VersionReader for FileReader {
     fn attr(&self) -> &Attr {
         Self::attr(self)
     }
@@ -241,12 +243,12 @@ impl VersionReader for Reader {
         Self::seek(self, offset, what)
     }
     fn apart(&self) -> Self {
-        Self::apart(self)
+        Self::clone_cursor(self)
     }
 }
 
-impl VersionWriter for Writer {
-    type Reader = Reader;
+impl VersionWriter for FileWriter {
+    type Reader = FileReader;
 
     async fn write_at(&self, offset: u64, data: &[u8]) -> Outcome<()> {
         Self::write_at(self, offset, data).await
@@ -259,7 +261,7 @@ impl VersionWriter for Writer {
     }
     async fn share_from(
         &self,
-        from: &Reader,
+        from: &FileReader,
         from_offset: u64,
         offset: u64,
         len: u64,
@@ -288,31 +290,31 @@ impl VersionWriter for Writer {
         Self::take_dir(self)
     }
     fn spoil(&self, why: &str) {
-        Self::spoil(self, why);
+        Self::poison(self, why);
     }
     fn is_dirty(&self) -> bool {
         Self::is_dirty(self)
     }
     fn is_held(&self) -> bool {
-        Self::is_held(self)
+        Self::has_lease(self)
     }
     async fn hold(&self) -> Outcome<()> {
-        Self::hold(self).await
+        Self::acquire_lease(self).await
     }
     fn has_ended(&self) -> bool {
-        Self::has_ended(self)
+        Self::is_session_expired(self)
     }
     fn may_have_ended(&self) -> bool {
-        Self::may_have_ended(self)
+        Self::session_may_be_expired(self)
     }
     async fn confirm(&self) {
-        Self::confirm(self).await;
+        Self::verify_session(self).await;
     }
     fn failure(&self) -> Option<Error> {
         Self::failure(self)
     }
     async fn publish(&self, set: SetAttr) -> Outcome<Attr> {
-        Self::publish(self, set).await
+        Self::commit(self, set).await
     }
     async fn save(
         &self,
@@ -320,16 +322,16 @@ impl VersionWriter for Writer {
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
     ) -> Outcome<Option<Attr>> {
-        Self::save(self, current, set, is_wanted).await
+        Self::background_commit(self, current, set, is_wanted).await
     }
     async fn save_last(&self, current: Option<FileId>, set: SetAttr) -> Outcome<Option<Attr>> {
-        Self::save_last(self, current, set).await
+        Self::commit_before_takeover(self, current, set).await
     }
     fn may_have_saved(&self, version: FileId) -> bool {
-        Self::may_have_saved(self, version)
+        Self::may_have_committed(self, version)
     }
     async fn publish_and_finish(&self, set: SetAttr) -> Outcome<Attr> {
-        Self::publish_and_finish(self, set).await
+        Self::commit_and_finish(self, set).await
     }
     async fn finish(&self) {
         Self::finish(self).await;
@@ -339,10 +341,10 @@ impl VersionWriter for Writer {
     }
 }
 
-impl Backend for Dfs {
-    type Reader = Reader;
-    type Writer = Writer;
-    type Pin = Pin;
+impl Backend for Client {
+    type Reader = FileReader;
+    type Writer = FileWriter;
+    type Pin = VersionPin;
 
     fn clock(&self) -> Arc<ClusterClock> {
         Self::clock(self)
@@ -351,7 +353,7 @@ impl Backend for Dfs {
         Self::lookup(self, parent, name).await
     }
     async fn lookup_published(&self, parent: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
-        Self::lookup_published(self, parent, name).await
+        Self::lookup_committed(self, parent, name).await
     }
     async fn getattr(&self, ino: InodeId) -> Outcome<Attr> {
         Self::getattr(self, ino).await
@@ -393,7 +395,7 @@ impl Backend for Dfs {
     async fn statfs(&self) -> Outcome<StatFs> {
         Self::statfs(self).await
     }
-    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<Created> {
+    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<CreatedFile> {
         Self::create(self, parent, name, file).await
     }
     async fn mkdir(
@@ -438,19 +440,19 @@ impl Backend for Dfs {
     ) -> Outcome<()> {
         Self::rename(self, parent, name, new_parent, new_name, flags).await
     }
-    async fn open_reader(&self, ino: InodeId) -> Outcome<Reader> {
+    async fn open_reader(&self, ino: InodeId) -> Outcome<FileReader> {
         Self::open_reader(self, ino).await
     }
-    async fn open_version(&self, version: FileId, last: Attr) -> Outcome<Reader> {
+    async fn open_version(&self, version: FileId, last: Attr) -> Outcome<FileReader> {
         Self::open_version(self, version, last).await
     }
-    fn pin(&self, version: FileId) -> Pin {
+    fn pin(&self, version: FileId) -> VersionPin {
         Self::pin(self, version)
     }
-    async fn open_new_writer(&self, created: &Created) -> Outcome<Writer> {
+    async fn open_new_writer(&self, created: &CreatedFile) -> Outcome<FileWriter> {
         Self::open_new_writer(self, created).await
     }
-    async fn open_writer(&self, ino: InodeId, truncate: bool) -> Outcome<Writer> {
+    async fn open_writer(&self, ino: InodeId, truncate: bool) -> Outcome<FileWriter> {
         Self::open_writer(self, ino, truncate).await
     }
     async fn layout(&self, ino: InodeId) -> Outcome<(Attr, Layout, Vec<NodeAddress>)> {
@@ -462,16 +464,16 @@ impl Backend for Dfs {
         request: LockRequest,
         wait: bool,
     ) -> Outcome<Option<Lock>> {
-        Self::take_lock(self, ino, request, wait).await
+        Self::try_lock(self, ino, request, wait).await
     }
     async fn test_lock(&self, ino: InodeId, request: LockRequest) -> Outcome<Option<Lock>> {
         Self::test_lock(self, ino, request).await
     }
     async fn give_up_lock(&self, ino: InodeId, request: LockRequest) {
-        Self::give_up_lock(self, ino, request).await;
+        Self::unlock(self, ino, request).await;
     }
     async fn take_back_lock(&self, ino: InodeId, request: LockRequest) {
-        Self::take_back_lock(self, ino, request).await;
+        Self::revoke_lock(self, ino, request).await;
     }
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         Self::has_exclusive_lock(self, ino, request)

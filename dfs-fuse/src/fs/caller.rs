@@ -1,13 +1,14 @@
-//! Finds out from `/proc` what a calling process is doing: whether it closes a descriptor, exits, was killed, or waits
-//! for a lock.
+//! Inspects a calling process through `/proc`: whether it is closing a descriptor, exiting, killed,
+//! or waiting for a lock.
 //!
-//! A writer that was killed half way must not publish a part of its file, but a process that exits without close(2)
-//! must. Both cause the same FLUSH request. At that moment the process still exists, and `/proc/PID/stat` shows
-//! PF_EXITING in its flags and its future wait status (proc(5), fields 9 and 52; PF_EXITING is defined in
-//! include/linux/sched.h).
+//! With `killed=discard`, a writer that was killed must not commit a partial file, but one that
+//! exits without close(2) must commit. Both cause the same FLUSH request. The process still exists
+//! at that point, and `/proc/PID/stat` shows PF_EXITING and the future wait status (proc(5), fields
+//! 9 and 52; PF_EXITING is defined in include/linux/sched.h).
 //!
-//! Reading from `/proc` may block: execve(2) closes descriptors with FD_CLOEXEC while it holds a lock that some of
-//! these files need, and waits for the answer to FLUSH. So no question may sleep for long ([`ask`]).
+//! Reading `/proc` can block: execve(2) closes FD_CLOEXEC descriptors while holding a lock that
+//! some of these files need, and waits for the FLUSH reply. Reads therefore run on helper threads
+//! with a timeout ([`query`]).
 
 use std::{
     fs, io,
@@ -17,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{InodeId, lock::Class, mount_table};
+use dfs_common::{InodeId, lock::LockClass, mount_table};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Flag in `task_struct.flags`: the process is exiting.
@@ -195,7 +196,7 @@ fn parse_pending(status: &str) -> Pending {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Call {
     /// A call that takes a lock.
-    Locks(Class),
+    Locks(LockClass),
     /// The thread does not sleep in a call yet.
     Running,
     /// Another call, or this process may never see it, because of kernel.yama.ptrace_scope or because the program
@@ -217,8 +218,8 @@ pub(crate) fn locking_call(pid: u32) -> Call {
 fn parse_syscall(text: &str) -> Call {
     let first = text.split_ascii_whitespace().next();
     match first.and_then(|number| number.parse::<i64>().ok()) {
-        Some(libc::SYS_flock) => Call::Locks(Class::Whole),
-        Some(libc::SYS_fcntl) => Call::Locks(Class::Record),
+        Some(libc::SYS_flock) => Call::Locks(LockClass::Flock),
+        Some(libc::SYS_fcntl) => Call::Locks(LockClass::Record),
         _ if first == Some("running") => Call::Running,
         _ => Call::Unknown,
     }
@@ -359,11 +360,11 @@ mod tests {
     fn calls_that_lock_are_told_apart() {
         assert_eq!(
             parse_syscall(&format!("{} 0x3 0x2 0x0\n", libc::SYS_flock)),
-            Call::Locks(Class::Whole)
+            Call::Locks(LockClass::Flock)
         );
         assert_eq!(
             parse_syscall(&format!("{} 0x3 0x7 0x0\n", libc::SYS_fcntl)),
-            Call::Locks(Class::Record)
+            Call::Locks(LockClass::Record)
         );
         assert_eq!(parse_syscall("0 0x3"), Call::Unknown);
         assert_eq!(parse_syscall("running\n"), Call::Running);

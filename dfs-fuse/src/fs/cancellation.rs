@@ -1,19 +1,19 @@
-//! Refuses to remove or empty anything for a program that does not wait any more.
+//! Prevents destructive steps on behalf of a request that has already been cancelled.
 
-use dfs_client::cancellation::is_answered;
+use dfs_client::cancellation::is_cancelled;
 pub(crate) use dfs_client::cancellation::scope;
 
 use super::error::Error;
 
-/// To be called before anything is removed or emptied.
+/// Call before removing or truncating anything.
 ///
 /// # Errors
-/// ETIMEDOUT if the program was already told that the operation failed.
+/// ETIMEDOUT if the caller has already received an error for this request.
 pub(crate) fn check() -> Result<(), Error> {
-    if is_answered() {
+    if is_cancelled() {
         return Err(Error::refused(
             libc::ETIMEDOUT,
-            "whoever asked for it has been told that it failed",
+            "the request was cancelled",
         ));
     }
     Ok(())

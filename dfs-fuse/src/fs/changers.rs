@@ -1,7 +1,7 @@
-//! Who has changed an open file, and what that means for its locks.
+//! Tracks which processes modified an open file, for the interaction of dirty data with locks.
 
 use dfs_client::LockRequest;
-use dfs_common::{InodeId, lock::Kind};
+use dfs_common::{InodeId, lock::LockMode};
 use parking_lot::Mutex;
 
 use super::{Fs, backend::Backend, error::Error, file::Handle};
@@ -70,7 +70,7 @@ impl<B: Backend> Fs<B> {
         ino: InodeId,
         request: LockRequest,
     ) -> Result<(), Error> {
-        match request.kind == Kind::Shared && self.backend.has_exclusive_lock(ino, request) {
+        match request.kind == LockMode::Shared && self.backend.has_exclusive_lock(ino, request) {
             true => self.publish_locked(handle).await,
             false => Ok(()),
         }

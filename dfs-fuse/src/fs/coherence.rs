@@ -1,26 +1,27 @@
-//! Decides how long the kernel may cache names and attributes.
+//! The cache lease, which decides how long the kernel may cache names and attributes.
 //!
-//! While the cluster reports the changes made by others, the kernel caches names and attributes for a minute, and this
-//! mount makes it drop whatever has changed. Every report starts or extends a lease for a short time (the bound). If
-//! the next report does not arrive in time, the lease ends and the kernel drops everything. Until there is a new lease,
-//! it caches names and attributes only for as long as the bound.
+//! While the leader's change feed is up to date, the kernel caches names and attributes for a
+//! minute and the mount invalidates whatever changes. Each response of the feed renews the lease
+//! for a short time (`attr_timeout`). If the lease expires, all caches are invalidated, and until
+//! it is reacquired the TTL is only `attr_timeout`.
 //!
 //! ```text
-//!            answer: complete as of t          t + bound passes, or the cluster says "forget everything"
-//!   SHORT ───────────────────────────► LEASED ──────────────────────────────────────────────────────────► SHORT
-//!                                       │  ▲    the kernel drops all names, and attributes of open files
-//!                                       └──┘ answer: changed names and inodes are dropped, lease until t + bound
+//!            response: complete as of t         t + attr_timeout passes, or the feed is reset
+//!   SHORT ───────────────────────────► LEASED ───────────────────────────────────────────────► SHORT
+//!                                       │  ▲    invalidate all dentries and open inodes
+//!                                       └──┘ response: invalidate changed names and inodes, renew
 //! ```
 //!
-//! An answer to the kernel may be older than a change that the kernel was told to drop: pages of a listing are fetched
-//! ahead, and a change may arrive while an answer is on its way. So every answer carries the number of changes known
-//! when it was requested ([`Mark`]). If its inode has changed since then, the kernel may not cache it. One gap remains:
-//! the kernel creates an inode only after it has received the answer, and cannot drop attributes of an inode that does
-//! not exist yet. So attributes are dropped a second time a moment later.
+//! A reply to the kernel can be older than an invalidation already sent: directory pages are
+//! prefetched, and a change can arrive while an RPC is in flight. Every reply therefore carries the
+//! change sequence number at the time of its request ([`ChangeSeq`]), and gets a zero TTL if its
+//! inode has changed since. One race remains: the kernel creates an inode only after it receives
+//! the reply, and ignores invalidations of unknown inodes. So each invalidation is repeated shortly
+//! afterwards.
 //!
-//! After each change that a program makes in a directory, the kernel asks for the attributes of the directory again. The
-//! answer to the change contained them, so they are kept here for as long as the kernel could have kept them. Changes
-//! may be answered in another order than they were made, but the highest generation contains them all.
+//! After every change in a directory the kernel requests the directory's attributes again. The
+//! response to the change already contains them, so they are cached here with the same TTL.
+//! Responses can be reordered, but the one with the highest generation includes all changes.
 
 use std::{
     collections::VecDeque,
@@ -36,45 +37,48 @@ use tokio::sync::{Notify, watch};
 
 use super::Found;
 
-/// Cache time under a lease. It limits how long a mount can show outdated content if its process is stopped and cannot
-/// make the kernel drop anything.
+/// TTL under a lease. It bounds staleness when the server process is stopped and cannot send
+/// invalidations.
 const LEASED_TTL: Duration = Duration::from_secs(60);
-/// With a shorter bound, even a healthy leader could not answer in time, so there is no lease.
+/// Minimum lease duration. Even a healthy leader could not renew a shorter lease in time.
 const BOUND_MIN: Duration = Duration::from_millis(400);
-/// How long the kernel may take to create an inode from an answer that it has received.
+/// Delay before an invalidation is repeated: the time the kernel may take to create an inode from a
+/// reply.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// How long an operation waits for the kernel to drop pages that others may be reading.
+/// How long an operation waits for the invalidation of pages that may be under read.
 const FORGET_TIMEOUT: Duration = Duration::from_millis(200);
-/// Inodes whose last change is remembered. If one is forgotten, more answers are not cached.
+/// Number of inodes whose last change is tracked. After an eviction, older replies are treated as
+/// stale.
 const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
-/// How long a change may still take effect after its program was told that it failed: longer than any deadline,
-/// including those in the cluster.
+/// How long an operation may still take effect after its caller got an error; longer than any
+/// deadline, including the servers'.
 const DOUBT_TIME: Duration = Duration::from_secs(300);
 
-/// The caches of the kernel.
+/// Invalidation interface of the kernel's caches.
 pub(crate) trait Kernel: Send + Sync {
-    /// Drops the attributes of an inode. Takes no lock that an operation on the inode could hold.
+    /// Invalidates the attributes of an inode. Takes no lock that an operation on the inode could
+    /// hold.
     fn forget_attr(&self, ino: InodeId);
-    /// Drops the cached bytes from `offset` on. Waits until reads and write-backs of these bytes are done.
+    /// Invalidates cached data from `offset` on. Waits for reads and write-back of that range.
     fn forget_bytes(&self, ino: InodeId, offset: u64);
-    /// Sets the size of a file to `size` bytes; `last` is its last byte.
+    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
     fn lengthen(&self, ino: InodeId, size: u64, last: u8);
-    /// Drops the cached listing of a directory, also for those who have it open.
+    /// Invalidates the cached listing of a directory, also for open handles.
     fn forget_listing(&self, dir: InodeId);
-    /// Whether other mounts lie in this one or use its directories. The kernel must not drop these directories, so
-    /// names only expire.
+    /// Whether there are submounts or bind mounts of this mount's directories. Their dentries must
+    /// only expire, never be dropped.
     fn is_built_on(&self) -> bool;
-    /// Drops a name. May wait for operations in the directory, but not for the caller.
+    /// Invalidates a dentry. May wait for operations in the directory, but not for the caller.
     fn forget_entry(&self, parent: InodeId, name: &[u8]);
-    /// Drops all names and their attributes. Returns whether the kernel supports this.
+    /// Invalidates all dentries and their attributes. Returns whether the kernel supports this.
     fn forget_all_entries(&self) -> bool;
 }
 
-/// The number of changes that were known at some time.
+/// A change sequence number: the count of changes known at some point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark(u64);
 
-/// Inodes that programs have open, so that the kernel can use them without looking up a name.
+/// Open inodes, which the kernel can use without a lookup.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Reached {
     pub(crate) files: Vec<InodeId>,
@@ -86,38 +90,40 @@ pub(crate) struct Reached {
 pub(crate) enum LeaseState {
     /// Caching is off, or too short for a lease.
     Off,
-    /// The cluster reports the changes made by others.
+    /// The lease is held: the change feed is up to date.
     Leased,
-    /// There has been no report for this long; `None` if there never was one.
+    /// The lease expired this long ago; `None` if it was never held.
     Lost(Option<Duration>),
 }
 
-/// The last change of an inode. Changes of its entries count as changes of a directory.
+/// The last change of an inode. A change of a directory's entries counts as a change of the
+/// directory.
 struct Last {
     number: u64,
-    /// Number of the last change that was not answered with the attributes of the directory.
+    /// Sequence number of the last change whose response lacked the directory's attributes.
     untold: u64,
-    /// Attributes of the directory that contain all changes known here, and when they arrived.
+    /// Directory attributes that include all known changes, and when they arrived.
     dir: Option<Box<(Attr, Instant)>>,
 }
 
 struct State {
-    /// Number of changes so far.
+    /// The current change sequence number.
     count: u64,
     recent: LruCache<InodeId, Last>,
-    /// The highest number that was removed from `recent`. Any inode may have changed up to this number.
+    /// The highest sequence number evicted from `recent`. Any inode may have changed up to this
+    /// number.
     dropped: u64,
-    /// The last change made through this mount that may have moved or removed a directory. Which one is not known.
+    /// Sequence number of the last local operation that may have moved or removed some directory.
     dir_moved: u64,
     leased_until: Option<Instant>,
     lost_since: Option<Instant>,
     doubt_until: Option<Instant>,
     is_built_on: bool,
-    /// Inodes whose attributes were dropped, and have to be dropped a second time.
+    /// Inodes whose invalidation is to be repeated.
     settling: VecDeque<(Instant, Vec<InodeId>)>,
-    /// Names that were dropped, and have to be dropped a second time, and those that a rename on this mount has made.
+    /// Dentries whose invalidation is to be repeated, and targets of local renames.
     settling_entries: VecDeque<(Instant, Vec<Entry>)>,
-    /// Number of the last change of each name by others, and the highest that was removed from here.
+    /// Sequence number of the last remote change of each name, and the highest number evicted.
     names: LruCache<Entry, u64>,
     names_dropped: u64,
 }
@@ -125,15 +131,15 @@ struct State {
 /// A directory and a name in it.
 type Entry = (InodeId, Vec<u8>);
 
-/// State of the kernel's caches and of the lease.
+/// The cache lease and the record of recent changes.
 pub(crate) struct Coherence {
-    /// Cache time without a lease, and duration of a lease.
+    /// The TTL without a lease, and the duration of a lease.
     bound: Duration,
     kernel: OnceLock<Arc<dyn Kernel>>,
     state: Mutex<State>,
-    /// The kernel has dropped all that others had changed before this moment; `None` without a lease.
+    /// All remote changes before this instant have been invalidated; `None` without a lease.
     as_of: watch::Sender<Option<Instant>>,
-    /// Asks for the next report without delay.
+    /// Requests an immediate poll of the change feed.
     urge: Notify,
 }
 
@@ -164,36 +170,35 @@ impl Coherence {
         }
     }
 
-    /// Sets the kernel of the running session.
+    /// Connects the kernel's caches. Only the first call has an effect.
     pub(crate) fn connect(&self, kernel: Box<dyn Kernel>) {
-        // Called once: a process has only one mount.
         let _ = self.kernel.set(Arc::from(kernel));
     }
 
-    /// Longest time for which changes made by others may go unnoticed.
+    /// Maximum time for which remote changes may go unnoticed.
     pub(crate) fn bound(&self) -> Duration {
         self.bound
     }
 
-    /// To be called before a request to the cluster.
+    /// The current change sequence number. Take it before sending an RPC.
     pub(crate) fn mark(&self) -> Mark {
         Mark(self.state.lock().count)
     }
 
-    /// How long the kernel may cache a name that it has just looked up. No mark is needed: during the lookup the kernel
-    /// holds a lock of the directory, and dropping the name waits for that.
+    /// TTL of a dentry that was just looked up. No sequence number is needed: the kernel holds the
+    /// directory lock during the lookup, and an invalidation waits for that lock.
     pub(crate) fn entry_ttl(&self) -> Duration {
         self.ttl_in(&self.state.lock())
     }
 
-    /// How long the kernel may cache that a name does not exist. `None` without a lease, because programs wait for
-    /// names to appear.
+    /// TTL of a negative dentry. `None` without a lease, because applications poll for names to
+    /// appear.
     pub(crate) fn negative_ttl(&self) -> Option<Duration> {
         let state = self.state.lock();
         is_leased(&state).then(|| self.ttl_in(&state))
     }
 
-    /// How long the kernel may cache an answer that was requested at `mark` and depends on `inodes`.
+    /// TTL of a reply that was requested at `seq` and depends on `inodes`.
     pub(crate) fn ttl(&self, mark: Mark, inodes: &[InodeId]) -> Duration {
         let state = self.state.lock();
         if state.has_changed(mark, inodes) {
@@ -203,12 +208,12 @@ impl Coherence {
         }
     }
 
-    /// Whether one of `inodes`, or an entry of one, may have changed since `mark`.
+    /// Whether any of `inodes`, or any of their entries, may have changed since `seq`.
     pub(crate) fn has_changed(&self, mark: Mark, inodes: &[InodeId]) -> bool {
         self.state.lock().has_changed(mark, inodes)
     }
 
-    /// Whether others have changed a name since `mark`.
+    /// Whether another mount may have changed a name since `seq`.
     pub(crate) fn has_name_changed(&self, mark: Mark, dir: InodeId, name: &[u8]) -> bool {
         let state = self.state.lock();
         state.names_dropped > mark.0
@@ -231,13 +236,14 @@ impl Coherence {
         }
     }
 
-    /// Notes a change made through this mount. The kernel knows it, but answers that are on their way may be older.
+    /// Records a local change. The kernel already knows it, but replies in flight may be older.
     pub(crate) fn changed_here(&self, ino: InodeId) {
         self.state.lock().changed(ino);
     }
 
-    /// Notes a change in directory `ino` made through this mount, and `attr`, the attributes that its answer has told. The
-    /// change was requested at `asked`. Without that, they only count if they are newer than others that are known.
+    /// Records a local change in directory `ino`, with the attributes `attr` from its response.
+    /// `requested_at` is the sequence number before the RPC; without it, `attr` is used only if it
+    /// supersedes cached attributes.
     pub(crate) fn dir_changed_here(&self, ino: InodeId, asked: Option<Mark>, attr: Option<Attr>) {
         let mut state = self.state.lock();
         match attr.filter(|attr| attr.ino == ino) {
@@ -246,14 +252,15 @@ impl Coherence {
         }
     }
 
-    /// Notes that a directory was removed through this mount, or that a name was moved which may be one.
+    /// Records a local rmdir, or a rename that may have moved a directory.
     pub(crate) fn dir_moved_here(&self) {
         let mut state = self.state.lock();
         state.count += 1;
         state.dir_moved = state.count;
     }
 
-    /// Attributes of a directory after the changes made through this mount, if nothing else has changed it since.
+    /// Cached attributes of a directory after local changes, unless something else has changed it
+    /// since.
     pub(crate) fn dir(&self, ino: InodeId) -> Option<Found> {
         let state = self.state.lock();
         let last = state.recent.peek(&ino)?;
@@ -271,8 +278,8 @@ impl Coherence {
         })
     }
 
-    /// Notes a name that a rename on this mount has made. If another mount has replaced the file a moment before, the
-    /// kernel has moved its old one to this name. So it drops the name when the rename is over.
+    /// Schedules the invalidation of a local rename's target. If another mount replaced the source
+    /// just before, the kernel has moved the stale inode to this name.
     pub(crate) fn renamed_here(&self, dir: InodeId, name: &[u8]) {
         let mut state = self.state.lock();
         // Without a lease names are cached only briefly.
@@ -283,13 +290,14 @@ impl Coherence {
         }
     }
 
-    /// Notes changed attributes that the kernel does not know yet.
+    /// Records a local attribute change that the kernel does not know, and invalidates the
+    /// attributes.
     pub(crate) fn attr_changed_here(&self, ino: InodeId) {
         self.changed_here(ino);
         self.forget_attrs(&[ino]);
     }
 
-    /// Notes changed attributes of inodes, reported by the cluster.
+    /// Records attribute changes from the change feed, and invalidates the attributes.
     pub(crate) fn attrs_changed(&self, inodes: &[InodeId]) {
         let mut state = self.state.lock();
         inodes.iter().for_each(|ino| state.changed(*ino));
@@ -300,17 +308,17 @@ impl Coherence {
         self.forget_attrs(inodes);
     }
 
-    /// Makes the kernel drop attributes, also those in answers that it has requested before.
+    /// Invalidates the attributes of an inode, including those in replies to earlier requests.
     pub(crate) fn forget_attr(&self, ino: InodeId) {
         self.forget_attrs(&[ino]);
     }
 
-    /// Makes the kernel drop the cached bytes from `offset` on. If the file has grown, `longer` contains its new size
-    /// and its last byte. Waits for reads in progress, but only for a short time, because one of them may depend on a
-    /// storage node that does not answer.
+    /// Invalidates cached data from `offset` on. If the file has grown, `longer` holds its new size
+    /// and last byte. Waits only briefly for reads in progress, because one may be stuck on an
+    /// unresponsive storage node.
     pub(crate) async fn forget_bytes(&self, ino: InodeId, offset: u64, longer: Option<(u64, u8)>) {
         if let Some(kernel) = self.kernel.get().cloned() {
-            // The task does not panic, and errors of the kernel are logged there.
+            // The task does not panic, and it logs its own errors.
             let forgetting = tokio::task::spawn_blocking(move || {
                 kernel.forget_bytes(ino, offset);
                 if let Some((size, last)) = longer {
@@ -321,7 +329,7 @@ impl Coherence {
         }
     }
 
-    /// Drops attributes a second time if others changed them some time before `now`.
+    /// Repeats the attribute invalidations that are due at `now`.
     pub(crate) fn forget_again(&self, now: Instant) {
         let mut state = self.state.lock();
         let due = state
@@ -336,8 +344,9 @@ impl Coherence {
         self.forget_attrs(&due);
     }
 
-    /// Adds the names that have to be dropped a second time to `entries`, which are about to be dropped: the kernel may
-    /// have been looking them up at the time of the first drop.
+    /// Records remote changes of `entries`, which are about to be invalidated, and appends the
+    /// entries whose repeated invalidation is due. The first invalidation may have raced with a
+    /// lookup.
     pub(crate) fn with_settling(&self, mut entries: Vec<Entry>, now: Instant) -> Vec<Entry> {
         let mut state = self.state.lock();
         state.names_changed(&entries);
@@ -362,23 +371,24 @@ impl Coherence {
         }
     }
 
-    /// Waits until the kernel has dropped all names and attributes that others had changed before this call. Without a
-    /// lease nobody reports changes, and this returns at once.
+    /// Waits until all remote changes made before this call have been invalidated. Returns
+    /// immediately without a lease.
     pub(crate) async fn catch_up(&self) {
         let now = Instant::now();
         let mut as_of = self.as_of.subscribe();
         self.urge.notify_one();
         let is_enough = |as_of: &Option<Instant>| as_of.is_none_or(|as_of| as_of >= now);
-        // If there is no report until then, the lease ends, and the kernel drops everything.
+        // On timeout the lease has expired, which invalidates everything.
         let _ = tokio::time::timeout(self.bound, as_of.wait_for(is_enough)).await;
     }
 
-    /// Returns when somebody needs the next report without delay.
+    /// Completes when an operation needs the change feed to be polled immediately.
     pub(crate) async fn urged(&self) {
         self.urge.notified().await;
     }
 
-    /// Extends the lease after the cluster has reported all changes up to `as_of`. Returns whether the lease is new.
+    /// Renews the lease after all changes up to `as_of` have been invalidated. Returns whether the
+    /// lease is new.
     pub(crate) fn renew(&self, as_of: Instant) -> bool {
         let is_built_on = self.kernel.get().is_some_and(|kernel| kernel.is_built_on());
         let mut state = self.state.lock();
@@ -392,13 +402,13 @@ impl Coherence {
         is_leased(&self.state.lock())
     }
 
-    /// When the lease ends, if there is one.
+    /// When the lease expires, if one is held.
     pub(crate) fn leased_until(&self) -> Option<Instant> {
         self.state.lock().leased_until
     }
 
-    /// Ends the lease. The kernel drops all names, and the attributes and listings that it can use without a name.
-    /// Returns whether there was a lease.
+    /// Drops the lease, and invalidates all dentries and the attributes and listings of open
+    /// inodes. Returns whether a lease was held.
     pub(crate) fn lose(&self, reached: &Reached) -> bool {
         let mut state = self.state.lock();
         let was_leased = state.leased_until.take().is_some();
@@ -423,9 +433,8 @@ impl Coherence {
         }
     }
 
-    /// To be called if a change made through this mount may take effect, now or later, without the kernel knowing it.
-    /// The kernel drops everything as in [`Coherence::lose`], and for a while changes made through this mount are
-    /// reported like those of others.
+    /// Invalidates everything, as in [`CacheLease::expire`], after a local operation with an
+    /// unknown outcome. For a while, the change feed then also reports this mount's own changes.
     pub(crate) fn doubt(&self, reached: &Reached) {
         let mut state = self.state.lock();
         state.doubt_until = Some(Instant::now() + DOUBT_TIME);
@@ -437,14 +446,13 @@ impl Coherence {
         }
     }
 
-    /// Makes the kernel drop everything that it cached while a previous process served the mount. Requests of that
-    /// process may still take effect.
+    /// Invalidates everything cached under a previous server, whose requests may still take effect.
     pub(crate) fn take_over(&self, reached: &Reached) {
         self.doubt(reached);
         self.forget_all(reached);
     }
 
-    /// Whether changes made through this mount must be reported too.
+    /// Whether the change feed must include this mount's own changes.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.state
             .lock()
@@ -462,7 +470,8 @@ impl Coherence {
         }
     }
 
-    /// Whether a lease is possible: the kernel can drop all names at once, and the bound is long enough.
+    /// Whether a lease is possible: the kernel can invalidate all dentries at once, and the timeout
+    /// is long enough.
     pub(crate) fn can_lease(&self) -> bool {
         self.bound >= BOUND_MIN
             && self
@@ -471,7 +480,7 @@ impl Coherence {
                 .is_some_and(|kernel| kernel.forget_all_entries())
     }
 
-    /// Makes the kernel drop names, and the listings of their directories. May block.
+    /// Invalidates dentries and the listings of their directories. May block.
     pub(crate) fn forget_entries(&self, entries: &[Entry]) {
         let Some(kernel) = self.kernel.get() else {
             return;
@@ -629,8 +638,8 @@ pub(super) mod tests {
             (LEASED_TTL, LEASED_TTL)
         );
         assert_eq!(coherence.negative_ttl(), Some(LEASED_TTL));
-        assert!(!coherence.renew(Instant::now()), "it goes on");
-        // An answer that took long to arrive.
+        assert!(!coherence.renew(Instant::now()), "the lease is not new");
+        // A delayed response.
         coherence.renew(
             Instant::now()
                 .checked_sub(2 * BOUND)
@@ -666,14 +675,14 @@ pub(super) mod tests {
         assert_eq!(
             coherence.ttl(coherence.mark(), &[A]),
             LEASED_TTL,
-            "asked for afterwards"
+            "requested after the change"
         );
         coherence.changed_here(B);
         assert_eq!(coherence.ttl(old, &[B]), Duration::ZERO);
         assert_eq!(
             *kernel.0.lock(),
             ["attr 10"],
-            "the kernel knows what its own programs do"
+            "local changes need no invalidation"
         );
     }
 
@@ -763,7 +772,7 @@ pub(super) mod tests {
         assert_eq!(
             coherence.ttl(old, &[B]),
             Duration::ZERO,
-            "it may have changed unheard"
+            "a change may have been missed"
         );
         assert_eq!(coherence.ttl(coherence.mark(), &[B]), BOUND);
         assert!(matches!(coherence.lease_state(), LeaseState::Lost(Some(_))));
@@ -794,7 +803,7 @@ pub(super) mod tests {
             coherence.lose(&Reached::default());
         };
         tokio::join!(coherence.catch_up(), report);
-        assert!(!coherence.is_leased(), "the kernel has nothing any more");
+        assert!(!coherence.is_leased(), "the lease has expired");
     }
 
     #[test]

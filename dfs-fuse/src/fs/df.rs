@@ -1,5 +1,6 @@
-//! What `df` calls: statfs, and stat on the root before it. `df` must never hang, since monitoring and even login scripts
-//! run it. So if the cluster does not answer soon, both return the last known values.
+//! statfs and getattr of the root, the two calls that `df` makes. Monitoring and login scripts run
+//! `df`, so it must never hang: if the cluster does not respond promptly, both return the last
+//! known values.
 
 use std::time::{Duration, Instant};
 
@@ -14,28 +15,28 @@ use super::{
     handover::{HandoverEntry, HandoverRecord, LastAttr},
 };
 
-/// Time limit of a question to the cluster.
+/// RPC timeout.
 const DEADLINE: Duration = if cfg!(test) {
     Duration::from_millis(100)
 } else {
     Duration::from_secs(2)
 };
-/// Time limit if the cluster did not answer recently, because `df` asks several times.
+/// RPC timeout after a recent timeout, because `df` makes several calls.
 const DEADLINE_AWAY: Duration = Duration::from_millis(50);
-/// How long a question without an answer counts as recent.
+/// How long a timeout counts as recent.
 const AWAY_TIME: Duration = Duration::from_secs(10);
 
-/// The last known values, each with its record for the next process.
+/// The last known values, each with its checkpoint entry.
 #[derive(Default)]
 pub(super) struct Df {
     pub(super) space: Mutex<(StatFs, HandoverEntry)>,
     pub(super) root: Mutex<(Option<Attr>, HandoverEntry)>,
-    /// Time of the last question that was not answered; `None` after an answer.
+    /// Time of the last timeout; `None` after a response.
     unanswered_at: Mutex<Option<Instant>>,
 }
 
 impl Df {
-    /// Waits for an answer of the cluster, but only for a short time.
+    /// Waits briefly for an RPC; `None` on timeout.
     async fn ask<T>(&self, question: impl Future<Output = T>) -> Option<T> {
         let is_away = self
             .unanswered_at
@@ -74,7 +75,7 @@ impl<B: Backend> Fs<B> {
         Ok(self.found(mark, attr))
     }
 
-    /// Keeps the attributes of the root for the time when the cluster does not answer.
+    /// Caches the root's attributes for use while the cluster is unreachable.
     pub(super) fn know_root(&self, attr: &Attr) {
         let (known, recorded) = &mut *self.df.root.lock();
         if known.as_ref() != Some(attr) {
@@ -87,13 +88,14 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// To be called before a new mount is used. Otherwise, if the cluster then goes away, there would be no last known
-    /// values for `df`.
+    /// Primes the statfs cache. Call before a new mount is used, so that `df` works if the cluster
+    /// becomes unreachable.
     pub(crate) async fn prepare_df(&self) {
         let _ = tokio::join!(self.getattr_root(), self.statfs());
     }
 
-    /// Space and number of inodes. If the cluster does not answer soon, the last known values.
+    /// Returns space and inode usage, or the last known values if the cluster does not respond
+    /// promptly.
     pub(crate) async fn statfs(&self) -> StatFs {
         match self.df.ask(self.backend.statfs()).await {
             Some(Ok(space)) => {
@@ -106,7 +108,7 @@ impl<B: Backend> Fs<B> {
                 space
             }
             Some(Err(error)) => {
-                tracing::debug!(%error, "statfs answers from memory");
+                tracing::debug!(%error, "statfs failed; returning cached values");
                 self.df.space.lock().0
             }
             None => self.df.space.lock().0,

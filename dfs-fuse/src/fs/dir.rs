@@ -1,10 +1,10 @@
-//! Open directories: fetches listings page by page, and serves them by offset.
+//! Open directories: fetches listings page by page and serves them by offset.
 //!
-//! The cluster continues a listing after a name, but POSIX wants offsets that seekdir(3) can return to. Offset 0 is
-//! `.`, 1 is `..`, and entry `i` of the listing has the offset `i + 2`. The name at each offset is remembered ([`Order`]),
-//! so every offset is exact, even while entries are being removed (`rm -r`). The next process of the mount gets the
-//! names too, unless this one dies. In that case a listing that is half way ends with an error, because entries could be
-//! missing.
+//! The cluster resumes a listing after a name, but POSIX requires offsets that seekdir(3) can
+//! return to. Offset 0 is `.`, 1 is `..`, and entry `i` has offset `i + 2`. The name at each offset
+//! is remembered ([`NameIndex`]), so offsets stay exact even while entries are removed (`rm -r`).
+//! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
+//! because entries could otherwise be skipped.
 
 mod order;
 
@@ -25,14 +25,15 @@ use super::{
     handover::{HandoverEntry, HandoverRecord, NAMES_BYTES},
 };
 
-/// Entries in one page. With attributes a page takes about 300 KB, so two pages and one that is being fetched take less
-/// than 1 MiB.
+/// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
+/// take less than 1 MiB.
 const PAGE_ENTRIES: u32 = 2048;
-/// The offset after the last entry. It is the same for all listings, so that a program that has read everything never
-/// depends on what is remembered. Fits into the 32 bits of old programs, and no directory has so many entries.
+/// The offset after the last entry. It is the same for all listings, so a reader at the end never
+/// depends on the name index. It fits into a 32-bit `off_t`, and no directory has that many
+/// entries.
 const END: u64 = i32::MAX as u64;
 
-/// An entry for the kernel.
+/// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entry<'a> {
     pub(crate) name: &'a [u8],
@@ -47,7 +48,7 @@ pub(crate) struct Entry<'a> {
 /// How the kernel may use its cache for a listing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Listing {
-    /// Show the cached listing, and cache new entries.
+    /// Use the cached listing, and cache new entries.
     Keep,
     /// Drop the cached listing, and cache new entries.
     Fresh,
@@ -59,7 +60,7 @@ pub(crate) enum Listing {
 pub(crate) struct DirStream {
     ino: InodeId,
     handle: u64,
-    /// Whether the kernel caches what it is told.
+    /// Whether the kernel caches this handle's entries.
     is_cached: bool,
     cursor: Mutex<Cursor>,
     _recorded: HandoverEntry,
@@ -79,8 +80,9 @@ struct Cursor {
     other: Option<Page>,
     ahead: Option<Ahead>,
     order: Arc<Order>,
-    /// Whether the kernel may have got entries that are not known here: from its cache, or from the previous process.
-    /// Then an offset after the last known name cannot be found by listing further.
+    /// Whether the kernel may have returned entries unknown to this cursor, from its cache or from
+    /// the previous server. An offset beyond the last known name then cannot be resolved by listing
+    /// further.
     is_partial: bool,
 }
 
@@ -90,7 +92,7 @@ struct Page {
     entries: Vec<DirEntry>,
     is_last: bool,
     with_attrs: bool,
-    /// Changes that were known when the page was requested.
+    /// Change sequence number when the page was requested.
     mark: Mark,
 }
 
@@ -112,16 +114,17 @@ impl Page {
 }
 
 impl<B: Backend> Fs<B> {
-    /// Opens a directory, and decides how the kernel may cache its listing. The kernel has one cached listing for all
-    /// who have the directory open, so only one of them may fill it, and it must be dropped after a change. Listings
-    /// with unpublished files are not cached, because such a file may disappear without a report.
+    /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
+    /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
+    /// after a change. Listings with uncommitted files are not cached, because those can disappear
+    /// without a change notification.
     pub(crate) fn opendir(&self, ino: InodeId) -> Result<(u64, Listing), Error> {
         let mark = self.coherence.mark();
         let handle = self.dirs.number();
         let _recorded = self
             .handover_log
             .add(HandoverRecord::Directory { handle, ino })?;
-        // Held until the end: of two calls at the same time, only one may find the directory unused.
+        // Held to the end, so that only one of two concurrent calls finds the directory unused.
         let mut listed = self.listed.lock();
         let is_alone = !self.dirs.map(DirStream::ino).contains(&ino);
         let may_keep = is_alone && self.coherence.is_leased() && !self.pending.lock().are_in(ino);
@@ -155,7 +158,8 @@ impl<B: Backend> Fs<B> {
     }
 
     pub(crate) fn releasedir(&self, handle: u64) {
-        // Held until the end: the next one to open the directory needs the names that the kernel has cached.
+        // Held to the end, because the next opendir needs the index of the listing that the kernel
+        // has cached.
         let mut listed = self.listed.lock();
         if let Some(stream) = self.dirs.remove(handle).filter(|stream| stream.is_cached) {
             let dir = stream.ino;
@@ -164,7 +168,7 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Continues with a directory that the previous process had open, and with the names it has listed.
+    /// Restores a directory handle of the previous server, with its name index.
     pub(super) fn inherit_dir(
         &self,
         (ino, handle): (InodeId, u64),
@@ -188,8 +192,8 @@ impl<B: Backend> Fs<B> {
         );
     }
 
-    /// Records the names of all open listings for the next process, for as long as the returned entries exist. No
-    /// operation may be in progress.
+    /// Checkpoints the name indexes of all open directories for as long as the returned entries
+    /// live. No operation may be in progress.
     pub(crate) async fn record_listings(&self) -> Result<Vec<HandoverEntry>, Error> {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
@@ -209,8 +213,8 @@ impl<B: Backend> Fs<B> {
         Ok(recorded)
     }
 
-    /// Passes the entries of the directory that is open as `handle` to `sink`, starting at `offset`. `sink` returns
-    /// `true` if it has no room for the entry.
+    /// Passes the entries of the open directory `handle` to `sink`, starting at `offset`. `sink`
+    /// returns `true` if it is full and did not take the entry.
     pub(crate) async fn readdir(
         &self,
         handle: u64,
@@ -300,10 +304,10 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Prepares an entry of a page for the kernel, which caches its name and attributes for the same time. Changes of
-    /// the directory count too.
+    /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
+    /// directory count too.
     fn listed(&self, mark: Mark, dir: InodeId, attr: Attr) -> Found {
-        // A file left behind by a failed creation may disappear, so it is not cached.
+        // A file left by a failed create may disappear, so it is not cached.
         let is_doubtful = self.is_left_behind(&attr);
         let mut found = self.found(mark, attr);
         found.ttl = if is_doubtful {
@@ -338,8 +342,8 @@ impl<B: Backend> Fs<B> {
                 cursor.ahead = None;
                 continue;
             }
-            // The next page, an earlier one, or the same entries again with attributes. After seekdir(3) to an offset that
-            // was never listed, or not since an earlier one was listed again, the pages before it come first.
+            // Fetch the next page, an earlier one, or the same one with attributes. After
+            // seekdir(3) beyond the indexed names, the preceding pages are fetched first.
             let first = if cursor.is_partial {
                 index
             } else {
@@ -347,12 +351,12 @@ impl<B: Backend> Fs<B> {
             };
             let (first, after) = match cursor.order.before(first) {
                 Some(after) => (first, after.to_vec()),
-                // The older names of a very long listing are forgotten.
+                // The oldest names of a very long listing have been evicted.
                 None if !cursor.is_partial => (0, Vec::new()),
                 None => {
                     return Err(Error::refused(
                         libc::EIO,
-                        "the next entry is unknown: list it again",
+                        "the directory offset is no longer valid; list the directory again",
                     ));
                 }
             };
@@ -361,9 +365,9 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Fetches the page that starts with entry `first`, after the name `after`, and starts to fetch the next one.
-    /// `with_attrs` tells whether the kernel needs attributes. They may be fetched anyway, for lookups that are likely
-    /// to follow.
+    /// Fetches the page that starts at entry `first`, after the name `after`, and prefetches the
+    /// next page. `with_attrs` says whether the kernel needs attributes; they may be fetched anyway
+    /// for the lookups that are likely to follow.
     async fn fetch(
         &self,
         ino: InodeId,
@@ -386,7 +390,7 @@ impl<B: Backend> Fs<B> {
             }) => {
                 let page = task
                     .await
-                    .map_err(|_| Error::refused(libc::EIO, "the read-ahead task ended early"))?;
+                    .map_err(|_| Error::refused(libc::EIO, "the directory prefetch task was cancelled"))?;
                 (page?, with_attrs, mark)
             }
             None => {
@@ -417,7 +421,7 @@ impl<B: Backend> Fs<B> {
                 task: AbortOnDropHandle::new(task),
             });
         }
-        // After an empty page that is not the last one, the listing would never end.
+        // Treat an empty page as the last, or the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
         let entries = self.with_pending(ino, &after, upto.as_deref(), page.entries);
@@ -429,12 +433,12 @@ impl<B: Backend> Fs<B> {
             with_attrs,
             mark,
         });
-        // From `first` on, the entries may have other numbers now.
+        // Entries from `first` on may have been renumbered.
         cursor.other = before.filter(|page| page.end() <= first);
         Ok(())
     }
 
-    /// Merges the names of files that this mount has not published yet into the page.
+    /// Merges this mount's uncommitted files into a page.
     fn with_pending(
         &self,
         ino: InodeId,
@@ -460,7 +464,7 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-/// Attributes of `.` and `..`. The kernel uses only number and kind.
+/// Attributes of `.` and `..`. The kernel uses only the inode number and type.
 fn directory(ino: InodeId) -> Attr {
     Attr {
         ino,

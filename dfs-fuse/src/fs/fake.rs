@@ -1,4 +1,4 @@
-//! A cluster in memory, for tests of the handles. It has only one directory.
+//! An in-memory cluster with a single directory, for unit tests.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    ClusterClock, Created, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode, RenameFlags,
+    ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode, RenameFlags,
     Seek, StatFs,
 };
 use dfs_common::{
@@ -98,7 +98,7 @@ impl World {
         self.clock_ns = i64::try_from(asked_ns)
             .expect("small")
             .max(self.clock_ns + 1);
-        self.clock.learn(asked_ns, self.clock_ns);
+        self.clock.observe(asked_ns, self.clock_ns);
         self.clock_ns
     }
 
@@ -756,14 +756,14 @@ impl Backend for FakeCluster {
             ..StatFs::default()
         })
     }
-    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<Created> {
+    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<CreatedFile> {
         let mut world = self.0.lock();
         if let Some(ino) = world.names.get(&(parent, name.to_vec())) {
             if file.exclusive {
                 return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
             }
             let attr = world.nodes[ino].attr.clone();
-            return Ok(Created {
+            return Ok(CreatedFile {
                 attr,
                 file_id: None,
                 existed: true,
@@ -774,7 +774,7 @@ impl Backend for FakeCluster {
         let attr = world.add(FileKind::File, file.mode, false);
         world.names.insert((parent, name.to_vec()), attr.ino);
         let dir = world.change_dir();
-        Ok(Created {
+        Ok(CreatedFile {
             attr,
             file_id: Some(FileId::random()),
             existed: false,
@@ -864,7 +864,7 @@ impl Backend for FakeCluster {
         let file_id = node.attr.file_id.ok_or_else(|| not_found("version"))?;
         Ok(node.read(self, file_id))
     }
-    async fn open_new_writer(&self, created: &Created) -> Outcome<FakeWriter> {
+    async fn open_new_writer(&self, created: &CreatedFile) -> Outcome<FakeWriter> {
         assert!(
             created.file_id.is_some(),
             "a new file has a pending version"

@@ -1,4 +1,4 @@
-//! Open files: create, open, read, write, truncate. What was written becomes a version in `publish`.
+//! Open files: create, open, read, write, truncate. Written data is committed in `commit`.
 
 use std::{
     sync::{
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dfs_client::NewFile;
 use dfs_common::{
     Attr, ErrorCode, FileId, FileKind, InodeId, SetAttr,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use tokio::{sync::RwLockReadGuard, time::timeout};
 
@@ -197,7 +197,7 @@ impl<B: Backend> Fs<B> {
             match created.existed && self.is_left_behind(&created.attr) {
                 true => Err(dfs_client::Error::new(
                     ErrorCode::AlreadyExists,
-                    "the name belongs to a file whose creation has failed",
+                    "the name belongs to a file whose create failed",
                 )),
                 false => Ok(created),
             }
@@ -209,13 +209,13 @@ impl<B: Backend> Fs<B> {
             // The kernel believed that the name was unused, so it has not checked whether this user may open the
             // existing file. ESTALE makes it look up the name again. Root needs no check.
             if created.attr.kind != FileKind::File || owner.0 != 0 {
-                return Err(Error::refused(libc::ESTALE, "the name was taken meanwhile"));
+                return Err(Error::refused(libc::ESTALE, "the name was created concurrently"));
             }
             let opened =
                 self.open(ino, open)
                     .await
                     .map_err(|error| match error.is_not_found() {
-                        true => Error::refused(libc::ESTALE, "the file that had the name is gone"),
+                        true => Error::refused(libc::ESTALE, "the existing file was removed concurrently"),
                         false => error,
                     })?;
             return Ok((self.patched(created.attr), opened));
@@ -275,13 +275,13 @@ impl<B: Backend> Fs<B> {
         if self.refused.lock().put(ino, ()).is_none() {
             tracing::warn!(
                 ino = ino.0,
-                "a write to a published file was refused with EPERM, since this mount has -o write_once; write a new file and \
-                 rename it over the old one, or mount without write_once"
+                "rejected a write to a committed file with EPERM because of -o write_once; \
+                 write a new file and rename it over the old one, or mount without write_once"
             );
         }
         Err(Error::refused(
             libc::EPERM,
-            "the file is published, and the mount has write_once",
+            "the file is committed and the mount is write_once",
         ))
     }
 
@@ -371,7 +371,7 @@ impl<B: Backend> Fs<B> {
                 recorded,
             },
         );
-        crash::point(Point::HandleRecorded);
+        failpoint::hit(Failpoint::HandleRecorded);
         Ok(handle)
     }
 
@@ -449,7 +449,7 @@ impl<B: Backend> Fs<B> {
             recorded,
         };
         self.handles.insert(handle, read);
-        crash::point(Point::HandleRecorded);
+        failpoint::hit(Failpoint::HandleRecorded);
         Ok(Opened {
             handle,
             caching,
@@ -475,7 +475,7 @@ impl<B: Backend> Fs<B> {
             && let Err(error) = inode.writer(&self.backend).await
         {
             // Without a writer, readers of an older version would report a size that cuts off the mapping.
-            tracing::debug!(ino = inode.ino.0, %error, "a mapped file has no writer");
+            tracing::debug!(ino = inode.ino.0, %error, "cannot open a writer for a mapped file");
         }
         if let Handle::Read { inode, .. } = &*handle
             && let Some(writer) = inode
@@ -516,7 +516,7 @@ impl<B: Backend> Fs<B> {
                 // publication.
                 Ok(Err(_)) | Err(_) => tracing::debug!(
                     ino = inode.ino.0,
-                    "a reader sees nothing of what was written"
+                    "cannot read uncommitted data into the page cache"
                 ),
             }
         } else if inode
@@ -701,7 +701,7 @@ impl<B: Backend> Fs<B> {
     pub(super) async fn settle_readers(&self, inode: &OpenInode<B>) {
         for (number, handle) in self.readers_without_version(inode) {
             if let Err(error) = self.published_for(number, &handle).await {
-                tracing::debug!(ino = inode.ino.0, %error, "a reader has no version yet");
+                tracing::debug!(ino = inode.ino.0, %error, "cannot open the version for an existing reader");
             }
         }
     }
@@ -775,7 +775,7 @@ impl<B: Backend> Fs<B> {
         let Handle::Write { inode, .. } = &*handle else {
             return Err(Error::refused(
                 libc::EBADF,
-                "the handle was opened for reading",
+                "the handle is not open for writing",
             ));
         };
         let slot = self.writer_for(inode, number, place).await?;
@@ -956,7 +956,7 @@ impl<B: Backend> Fs<B> {
         match *handle {
             Handle::Lost { .. } => Err(Error::refused(
                 libc::EIO,
-                "what was written was lost when the process that served the mount ended",
+                "uncommitted data was lost when the FUSE server died",
             )),
             Handle::Read { .. } | Handle::Write { .. } => Ok(handle),
         }

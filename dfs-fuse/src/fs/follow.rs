@@ -1,14 +1,14 @@
-//! The versions of read handles. A reader continues with a newer version if the file has only grown, as `tail -f`
-//! expects.
+//! The versions that read handles see. A reader advances to a newer version if the file has only
+//! grown, as `tail -f` expects.
 //!
-//! An open file keeps its version, whatever happens to its path. But a newer version that starts with the whole content
-//! of the old one does not change anything that the reader has seen. So when a reader asks for the size or reads at the
-//! end, it continues with such a version. Whole chunks are equal if their ids are. An append stores the last chunk
-//! again, so there the bytes are compared.
+//! An open file keeps its version regardless of what happens to its path. A newer version that has
+//! the old content as a prefix changes nothing the reader has seen, so the reader advances to it on
+//! getattr or on a read at the end. Whole chunks are compared by id. An append rewrites the last
+//! chunk, so that one is compared byte by byte.
 //!
-//! If a program on the same mount has appended something and not published it yet, the kernel reports the size that the
-//! file has with it: it has one size for each inode. Whoever opens the file then reads it up to that size. Otherwise
-//! backups would complain about a file that shrinks, and fill it up with zeros.
+//! The kernel keeps one size per inode, which includes uncommitted appends on the same mount. New
+//! readers can therefore read up to that size. Otherwise backup tools would see a shrinking file
+//! and pad it with zeros.
 
 use std::{sync::Arc, time::Duration};
 
@@ -105,7 +105,7 @@ impl<B: Backend> Fs<B> {
         let new = match inode.open_latest(&self.backend).await {
             Ok(new) => new,
             Err(error) => {
-                tracing::debug!(ino = ino.0, %error, "a reader stays with its version");
+                tracing::debug!(ino = ino.0, %error, "cannot advance a reader to the latest version");
                 return;
             }
         };
@@ -131,7 +131,7 @@ impl<B: Backend> Fs<B> {
                 self.record_followed(version);
             }
             Ok(false) => *version.unrelated.lock() = Some(new_id),
-            Err(error) => tracing::debug!(ino = ino.0, %error, "a reader stays with its version"),
+            Err(error) => tracing::debug!(ino = ino.0, %error, "cannot advance a reader to the latest version"),
         }
     }
 }
@@ -329,7 +329,7 @@ impl<B: Backend> Fs<B> {
                 Handle::Read { .. } | Handle::Lost { .. } => self.version(&handle).await.map(drop),
             };
             if let Err(error) = opened {
-                tracing::debug!(%ino, %error, "a version cannot be opened again");
+                tracing::debug!(%ino, %error, "cannot reopen a version");
             }
         }
     }
@@ -373,8 +373,8 @@ impl<B: Backend> Fs<B> {
     ) -> Result<B::Reader, Error> {
         let opened = self.backend.open_version(version, last).await;
         let reader = opened.map_err(|error| match error.code {
-            ErrorCode::NotFound | ErrorCode::Stale => {
-                Error::refused(libc::EIO, "the version that was open is gone")
+            ErrorCode::NotFound | ErrorCode::VersionDeleted => {
+                Error::refused(libc::EIO, "the open version has been deleted")
             }
             _ => error.into(),
         })?;

@@ -1,4 +1,4 @@
-//! Numbers for open files and directories.
+//! The table of open file and directory handles.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 
 use super::error::Error;
 
-/// Open objects by number. A number is never used twice.
+/// Open objects by handle number. Numbers are never reused.
 pub(crate) struct Handles<T> {
     next: AtomicU64,
     table: RwLock<HashMap<u64, Arc<T>>>,
@@ -31,7 +31,7 @@ impl<T> Handles<T> {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Starts new numbers at `first`. Lower ones were given out by previous processes.
+    /// Allocates new numbers from `first` on. Lower ones belong to previous servers.
     pub(crate) fn continue_at(&self, first: u64) {
         self.next.store(first, Ordering::Relaxed);
     }

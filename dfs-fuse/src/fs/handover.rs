@@ -1,23 +1,23 @@
-//! What this process hands over to the next one that serves the mount: its open files and directories.
+//! Checkpoints of open files and directories for mount takeover.
 //!
-//! When a process dies, the kernel keeps using the handle numbers that it gave out. So every handle is recorded with
-//! its inode and version, and a handle through which somebody has locked with the owner of the lock. For every inode
-//! that is being written it is recorded whether something is unpublished, and which version was published last. The next
-//! process continues with the same handles; those whose written bytes were lost answer EIO until they are closed. But if
-//! only appended bytes were lost, programs that append continue after what was published last, and learn of the loss once.
+//! When the FUSE server dies, the kernel keeps using its handle numbers. So every handle is
+//! checkpointed with its inode, version and lock owners, and every inode being written with its
+//! dirty state and last committed version. The next server restores the handles. Those that lost
+//! uncommitted data return EIO until closed. If only appended data was lost, appending handles
+//! continue after the last commit and report the loss once.
 //!
-//! The names of listings would cost too much to record all the time. They are recorded only by a process that leaves in
-//! good order.
+//! Directory name indexes are too expensive to checkpoint continuously, so they are recorded only
+//! on a clean shutdown.
 //!
-//! | the process dies before                         | the next process                                      |
-//! |-------------------------------------------------|-------------------------------------------------------|
-//! | the kernel gets the number of a recorded handle | keeps a handle that nobody uses, until the mount ends |
-//! | a write that has begun is answered              | counts the unpublished bytes of the file as lost      |
-//! | it records a publication                        | counts published bytes as lost: one EIO too many      |
-//! | it answers a RELEASE whose record is removed    | answers the RELEASE, with nothing left to do          |
-//! | it records that a write has failed              | gets that write again from the kernel                 |
-//! | a failed handle syncs its emptied file          | still lets it fail: EIO until it is closed            |
-//! | it records that close(2) has told of a loss     | tells of it again                                     |
+//! | the server dies before                       | the next server                                |
+//! |----------------------------------------------|------------------------------------------------|
+//! | the kernel receives a checkpointed handle    | keeps an unused handle until unmount           |
+//! | replying to a write that has begun           | treats the file's uncommitted data as lost     |
+//! | checkpointing a commit                       | treats committed data as lost: a spurious EIO  |
+//! | replying to a RELEASE whose record is gone   | replies to the RELEASE with nothing left to do |
+//! | checkpointing a failed write                 | receives that write again from the kernel      |
+//! | a failed handle syncs its truncated file     | still fails the handle: EIO until closed       |
+//! | checkpointing that close(2) reported a loss  | reports the loss again                         |
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -28,8 +28,8 @@ use std::{
 use dfs_client::StatFs;
 use dfs_common::{
     Attr, FileId, FileKind, InodeId,
-    ledger::{Entry, Found, Ledger, RECORD_BYTES, Record},
-    lock::Class,
+    record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record},
+    lock::LockClass,
 };
 
 use super::{
@@ -95,7 +95,7 @@ pub(crate) enum HandoverRecord {
     /// The handle through which an owner has locked a file last.
     Lock {
         handle: u64,
-        owner: (InodeId, Class, u64),
+        owner: (InodeId, LockClass, u64),
     },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
@@ -229,7 +229,7 @@ impl HandoverRecord {
                 LOCK_KIND,
                 handle,
                 ino,
-                class == Class::Record,
+                class == LockClass::Record,
                 none,
                 unknown,
             ),
@@ -334,7 +334,7 @@ impl HandoverRecord {
             }
             LOST_KIND => Some(Self::Lost { handle, ino }),
             LOCK_KIND => {
-                let class = if flag { Class::Record } else { Class::Whole };
+                let class = if flag { LockClass::Record } else { LockClass::Flock };
                 Some(Self::Lock {
                     handle,
                     owner: (ino, class, number(24)),
@@ -364,7 +364,7 @@ impl HandoverRecord {
 }
 
 /// Decodes the records that were found in the ledger.
-pub(crate) fn decode_all(found: Found) -> Vec<(HandoverRecord, Entry)> {
+pub(crate) fn decode_all(found: InheritedRecords) -> Vec<(HandoverRecord, RecordGuard)> {
     found
         .into_iter()
         .filter_map(|(entry, record)| Some((HandoverRecord::decode(&record)?, entry)))
@@ -373,11 +373,11 @@ pub(crate) fn decode_all(found: Found) -> Vec<(HandoverRecord, Entry)> {
 
 /// Keeps a record in the log; dropping it removes the record. Empty if the mount has no ledger.
 #[derive(Debug, Default)]
-pub(crate) struct HandoverEntry(Option<Entry>);
+pub(crate) struct HandoverEntry(Option<RecordGuard>);
 
 impl HandoverEntry {
     /// Continues a record of the previous process.
-    pub(crate) fn inherited(entry: Entry) -> Self {
+    pub(crate) fn inherited(entry: RecordGuard) -> Self {
         Self(Some(entry))
     }
 
@@ -385,17 +385,17 @@ impl HandoverEntry {
     pub(crate) fn set(&self, record: HandoverRecord) {
         // Never fails in practice: the ledger already has the memory for this record.
         if let Some(Err(error)) = self.0.as_ref().map(|entry| entry.set(&record.encode())) {
-            tracing::error!(%error, ?record, "should this process crash, its successor will be told something outdated");
+            tracing::error!(%error, ?record, "cannot update a checkpoint record; a takeover would restore stale state");
         }
     }
 }
 
 /// The records for the next process. Without a ledger nothing is recorded.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HandoverLog(Option<Arc<Ledger>>);
+pub(crate) struct HandoverLog(Option<Arc<RecordFile>>);
 
 impl HandoverLog {
-    pub(crate) fn new(ledger: Option<Arc<Ledger>>) -> Self {
+    pub(crate) fn new(ledger: Option<Arc<RecordFile>>) -> Self {
         Self(ledger)
     }
 
@@ -407,8 +407,8 @@ impl HandoverLog {
             .map(|ledger| ledger.put(&record.encode()))
             .transpose();
         entry.map(HandoverEntry).map_err(|error: io::Error| {
-            tracing::warn!(%error, "a file cannot be opened or locked, since there is no memory for its record");
-            Error::refused(libc::ENOMEM, "no memory for the record of an open file")
+            tracing::warn!(%error, "cannot open or lock a file: no memory for its checkpoint record");
+            Error::refused(libc::ENOMEM, "no memory for the checkpoint record")
         })
     }
 
@@ -417,7 +417,7 @@ impl HandoverLog {
         match (&entry.0, &self.0) {
             (None, Some(ledger)) => match ledger.put(&record.encode()) {
                 Ok(new) => entry.0 = Some(new),
-                Err(error) => tracing::debug!(%error, ?record, "the next process will not know it"),
+                Err(error) => tracing::debug!(%error, ?record, "cannot add a checkpoint record"),
             },
             _ => entry.set(record),
         }
@@ -429,7 +429,7 @@ impl<B: Backend> Fs<B> {
     /// `is_orderly` tells whether that process left in good order.
     pub(crate) fn inherit(
         &self,
-        records: Vec<(HandoverRecord, Entry)>,
+        records: Vec<(HandoverRecord, RecordGuard)>,
         first: u64,
         is_orderly: bool,
     ) {
@@ -550,10 +550,10 @@ impl<B: Backend> Fs<B> {
                         tracing::warn!(
                             ino = ino.0,
                             handle,
-                            "what was written to a file and not published is lost: the next fsync or close answers EIO, and what is \
-                             appended from now on is kept"
+                            "uncommitted data was lost: the next fsync or close returns EIO, \
+                             and later appends succeed"
                         );
-                        let lost = "what was appended was lost when the process that served the mount ended";
+                        let lost = "appended data was lost when the FUSE server died";
                         inode.set_failed(
                             handle,
                             WriteOffset::End,
@@ -604,7 +604,7 @@ impl<B: Backend> Fs<B> {
         handle: u64,
         ino: InodeId,
         inherited: Option<Inherited<B>>,
-        entry: Entry,
+        entry: RecordGuard,
     ) {
         let inode = self.inodes.acquire(ino, Role::Read);
         if let Some(inherited) = inherited.as_ref().filter(|inherited| inherited.is_cached) {
@@ -627,7 +627,7 @@ impl<B: Backend> Fs<B> {
         );
     }
 
-    fn inherit_lost(&self, handle: u64, ino: InodeId, entry: Entry) {
+    fn inherit_lost(&self, handle: u64, ino: InodeId, entry: RecordGuard) {
         // Also for a write handle: it cannot write any more, and closing it must not publish anything.
         let inode = self.inodes.acquire(ino, Role::Read);
         let recorded = HandoverEntry::inherited(entry);
@@ -635,7 +635,7 @@ impl<B: Backend> Fs<B> {
         tracing::warn!(
             ino = ino.0,
             handle,
-            "what was written to a file and not published is lost: its handle answers EIO"
+            "uncommitted data was lost: the handle returns EIO until it is closed"
         );
         self.handles.insert(
             handle,
@@ -648,7 +648,7 @@ impl<B: Backend> Fs<B> {
 }
 
 /// The names that the open directories have listed, by handle.
-fn listed(records: &[(HandoverRecord, Entry)]) -> BTreeMap<u64, Order> {
+fn listed(records: &[(HandoverRecord, RecordGuard)]) -> BTreeMap<u64, Order> {
     let mut parts = BTreeMap::new();
     for (record, _) in records {
         if let HandoverRecord::Names {
@@ -749,11 +749,11 @@ mod tests {
             },
             HandoverRecord::Lock {
                 handle: 6,
-                owner: (ino, Class::Record, u64::MAX),
+                owner: (ino, LockClass::Record, u64::MAX),
             },
             HandoverRecord::Lock {
                 handle: 6,
-                owner: (ino, Class::Whole, 1),
+                owner: (ino, LockClass::Flock, 1),
             },
             HandoverRecord::Directory { handle: 7, ino },
             HandoverRecord::Names {

@@ -1,8 +1,8 @@
-//! Inodes with open handles on this mount, and the writer that all write handles of an inode share.
+//! Inodes that are open on this mount, and the writer shared by all write handles of an inode.
 //!
-//! Lock order: table, then versions, then state. The slot (an async lock) is taken before all of them and may be held
-//! during calls to the cluster; the others may not. Writes, reads and publications hold the slot for reading. Whoever
-//! puts a writer in or takes it out holds the slot for writing.
+//! Lock order: table, then versions, then state. The slot (an async lock) is taken before all of
+//! them and is the only one that may be held across an RPC. Writes, reads and commits hold the slot
+//! shared; installing or removing the writer holds it exclusively.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -411,7 +411,7 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn unpublished(&self, writer: &B::Writer) -> Option<Unpublished> {
         let state = self.state();
         let mtime = state.mtime_ns.map(|at_ns| match state.changed_ns {
-            Some(changed_ns) if state.is_change_told => SetTime::Told { at_ns, changed_ns },
+            Some(changed_ns) if state.is_change_told => SetTime::Observed { at_ns, ctime_ns: changed_ns },
             _ => SetTime::At(at_ns),
         });
         let is_beaten = state.is_beaten && !state.is_touched;

@@ -1,8 +1,9 @@
-//! File locks of flock(2) and fcntl(2), shared with other mounts through the metadata leader.
+//! flock(2) and fcntl(2) locks, coordinated across mounts by the metadata leader.
 //!
-//! The kernel passes every lock request to this mount and keeps no locks itself. An owner's locks on a file are released
-//! when the handle is closed through which it has locked last, which includes the end of a program. Record locks are
-//! also released when their owner closes any descriptor of the file (FLUSH), as POSIX requires.
+//! The kernel forwards every lock request and keeps no lock state itself. An owner's locks on a
+//! file are released when the handle through which it last locked is closed, including at process
+//! exit. Record locks are also released when their owner closes any descriptor of the file (FLUSH),
+//! as POSIX requires.
 
 use std::{
     collections::HashMap,
@@ -12,7 +13,7 @@ use std::{
 use dfs_client::LockRequest;
 use dfs_common::{
     ErrorCode, InodeId, checksum,
-    lock::{Class, Kind, Lock},
+    lock::{LockClass, LockMode, Lock},
 };
 
 use super::{
@@ -27,21 +28,21 @@ use super::{
 /// Last byte of a range that covers the whole file, as the kernel sends it.
 const RANGE_END: u64 = i64::MAX as u64;
 
-/// A file, and the process or open file that has locked it.
-pub(crate) type Owner = (InodeId, Class, u64);
+/// A lock owner: the file, the lock class, and the kernel's id of the process or open file.
+pub(crate) type Owner = (InodeId, LockClass, u64);
 
-/// The owners whose locks must be released when a file is closed. A lock may have been released since.
+/// The owners whose locks must be released on close. Some may have unlocked already.
 #[derive(Debug, Default)]
 pub(crate) struct LockOwners {
-    /// The handle through which each owner has locked last. It may have closed earlier ones, which its child processes
-    /// still have open.
+    /// The handle through which each owner last locked. Earlier handles may stay open in its child
+    /// processes.
     last: HashMap<Owner, u64>,
-    /// The owners of each handle, with their records for the next process.
+    /// The owners of each handle, with their checkpoint entries.
     by_handle: HashMap<u64, HashMap<Owner, HandoverEntry>>,
 }
 
 impl LockOwners {
-    /// Notes that `owner` locks through `handle`.
+    /// Records that `owner` locks through `handle`.
     fn add(&mut self, log: &HandoverLog, handle: u64, owner: Owner) -> Result<(), Error> {
         let before = self.last.get(&owner).copied();
         if before == Some(handle) {
@@ -60,7 +61,7 @@ impl LockOwners {
         Ok(())
     }
 
-    /// Continues with an owner that is already recorded.
+    /// Adds an owner that already has a checkpoint entry.
     pub(super) fn inherit(&mut self, handle: u64, owner: Owner, recorded: HandoverEntry) {
         self.last.insert(owner, handle);
         self.by_handle
@@ -69,12 +70,13 @@ impl LockOwners {
             .insert(owner, recorded);
     }
 
-    /// Whether anybody has locked the file on this mount.
+    /// Whether the file has any lock owner on this mount.
     pub(super) fn has(&self, ino: InodeId) -> bool {
         self.last.keys().any(|(locked, ..)| *locked == ino)
     }
 
-    /// Forgets an owner whose `handle` is closed. Returns `false` if it has locked through another one since.
+    /// Removes an owner whose `handle` was closed. Returns `false` if it has since locked through
+    /// another handle.
     fn remove(&mut self, handle: u64, owner: Owner) -> bool {
         let is_last = self.last.get(&owner) == Some(&handle);
         is_last && self.last.remove(&owner).is_some()
@@ -82,18 +84,18 @@ impl LockOwners {
 }
 
 /// A request that covers all locks of an owner in one class.
-fn everything(class: Class, owner: u64) -> LockRequest {
+fn everything(class: LockClass, owner: u64) -> LockRequest {
     LockRequest {
         class,
         owner,
-        kind: Kind::Shared,
+        kind: LockMode::Shared,
         start: 0,
         end: RANGE_END,
         pid: 0,
     }
 }
 
-/// Set in lock ids that stand for a name and not for an inode.
+/// Set in lock ids that denote a name instead of an inode.
 const NAME_LOCK_BIT: u64 = 1 << 63;
 
 /// The lock id of a name. No inode has such a number.
@@ -103,7 +105,8 @@ fn name_lock(parent: InodeId, name: &[u8]) -> InodeId {
     InodeId(u64::from_be_bytes(*head) | NAME_LOCK_BIT)
 }
 
-/// The locks on names among `held`, which a process has left: the operations that needed them ended with it.
+/// Unlock requests for the name locks among `held`. The operations that took them ended with the
+/// previous server.
 pub(crate) fn left_name_locks(held: &[Owner]) -> impl Iterator<Item = (InodeId, LockRequest)> {
     let of_names = held.iter().filter(|(ino, _, _)| ino.0 & NAME_LOCK_BIT != 0);
     of_names.map(|(ino, class, owner)| (*ino, everything(*class, *owner)))
@@ -112,32 +115,34 @@ pub(crate) fn left_name_locks(held: &[Owner]) -> impl Iterator<Item = (InodeId, 
 fn busy() -> Error {
     Error::refused(
         libc::EAGAIN,
-        "somebody has locked the file that has its name now",
+        "the name now refers to another file, which is locked",
     )
 }
 
 fn replaced() -> Error {
     Error::refused(
         libc::ESTALE,
-        "another mount has made this file at the same moment: open it again",
+        "another mount created this file concurrently: open it again",
     )
 }
 
-/// A new leader grants no locks until all clients have reported theirs, and those that have died delay it until their
-/// sessions end. For programs the file is locked until then: they are prepared for that, but not for EIO.
+/// During a new leader's grace period no locks are granted, until all clients have reclaimed theirs
+/// or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
+/// of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code {
         ErrorCode::Overloaded => Error::refused(
             libc::EAGAIN,
-            "the new leader does not know all locks yet: try again",
+            "the new leader is in its lock grace period: try again",
         ),
         _ => error.into(),
     }
 }
 
 impl<B: Backend> Fs<B> {
-    /// Takes a lock through `handle`. With `wait` it waits until the lock is free, or until `given_up` is set. After that,
-    /// the caller finds the names, attributes and content that the last holder has left.
+    /// Acquires a lock through `handle`. With `wait`, blocks until the lock is free or `cancelled`
+    /// is set. Afterwards the caller sees the names, attributes and data left by the previous
+    /// holder.
     pub(crate) async fn lock(
         &self,
         handle: u64,
@@ -146,7 +151,7 @@ impl<B: Backend> Fs<B> {
         wait: bool,
         given_up: &AtomicBool,
     ) -> Result<(), Error> {
-        // Noted before the lock is taken, so that it is always released.
+        // Record the owner first, so that the lock is always released.
         self.lock_owners.lock().add(
             &self.handover_log,
             handle,
@@ -169,8 +174,9 @@ impl<B: Backend> Fs<B> {
         self.take(ino, request, wait, given_up).await?;
         let open = self.handles.get(handle);
         match open.as_deref() {
-            // If this fails, the program must not go on as if it had the lock. The lock stays until the program unlocks or
-            // closes the file: it may have had a part of it before. But if it has lost all it had, it has nothing to unlock.
+            // On failure the caller gets an error, but the lock stays until unlock or close,
+            // because the owner may have held part of the range before. An owner that had lost all
+            // its locks will not unlock, so that lock is revoked.
             Ok(Handle::Write { inode, .. }) => {
                 let has_lost_lock = self.backend.has_lost_lock(ino, request);
                 let (outcome, ()) = tokio::join!(
@@ -192,9 +198,9 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    /// Publishes a new file before it is locked: as long as no other mount can see the file, a lock on it would exclude
-    /// nobody. If another mount has published a file under the same name in the meantime, others lock that one, and the
-    /// lock on this file fails. A lock on the name makes sure that only one mount does this at a time.
+    /// Commits a new file before it is locked, because a lock on a file that other mounts cannot
+    /// see excludes nobody. If another mount has meanwhile committed a file under the same name,
+    /// locking this one fails. A lock on the name serializes this step across mounts.
     async fn show(
         &self,
         handle: u64,
@@ -206,10 +212,10 @@ impl<B: Backend> Fs<B> {
     ) -> Result<(), Error> {
         let name_lock = name_lock(parent, &name);
         let turn = LockRequest {
-            kind: Kind::Exclusive,
-            ..everything(Class::Whole, request.owner)
+            kind: LockMode::Exclusive,
+            ..everything(LockClass::Flock, request.owner)
         };
-        // Held only until the file is published.
+        // Held only until the file is committed.
         self.take(name_lock, turn, true, given_up).await?;
         let shown = async {
             let other = self
@@ -221,16 +227,16 @@ impl<B: Backend> Fs<B> {
             match other {
                 None => {
                     self.fsync(handle).await?;
-                    // Another mount may have published its file just before.
+                    // Another mount may have committed its file just before.
                     match inode.is_beaten() {
                         false => Ok(()),
                         true if wait => Err(replaced()),
                         true => Err(busy()),
                     }
                 }
-                // Whoever has published the other file is about to lock it, so the first attempt fails with EAGAIN,
-                // like every attempt while that file is locked. After that, ESTALE makes the program open the other
-                // file.
+                // The creator of the other file is about to lock it, so the first attempt fails
+                // with EAGAIN, as does every attempt while that file is locked. After that, ESTALE
+                // makes the application open the other file.
                 Some(other)
                     if !wait
                         && (!was_beaten || self.test_lock(other.ino, request).await?.is_some()) =>
@@ -256,17 +262,17 @@ impl<B: Backend> Fs<B> {
             match self.backend.take_lock(ino, request, wait).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) if !wait => {
-                    return Err(Error::refused(libc::EAGAIN, "somebody else has the lock"));
+                    return Err(Error::refused(libc::EAGAIN, "the lock is held by another owner"));
                 }
                 Ok(Some(_)) => {}
-                // A caller that waits for a lock waits for that too.
+                // A blocking request also waits out the grace period.
                 Err(error) if wait && error.code == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),
             }
             if given_up.load(Ordering::Relaxed) {
                 return Err(Error::refused(
                     libc::EINTR,
-                    "nobody waits for the lock any more",
+                    "the lock request was cancelled",
                 ));
             }
         }
@@ -295,10 +301,10 @@ impl<B: Backend> Fs<B> {
             .lock_owners
             .lock()
             .last
-            .contains_key(&(ino, Class::Record, owner))
+            .contains_key(&(ino, LockClass::Record, owner))
         {
             self.leave_behind(ino, owner);
-            self.unlock(ino, everything(Class::Record, owner)).await;
+            self.unlock(ino, everything(LockClass::Record, owner)).await;
         }
     }
 
@@ -311,10 +317,12 @@ impl<B: Backend> Fs<B> {
             .remove(&handle)
             .unwrap_or_default();
         if let Ok(open) = self.handles.get(handle) {
-            // What a killed process has written through it must count as left behind before others get the lock.
+            // Mark a killed process's dirty data as abandoned before another process can get the
+            // lock.
             open.inode().forget_handle(handle);
         }
-        // Each record stays until the lock is released: if this process dies, the next one has to release it.
+        // Keep each checkpoint entry until its lock is released, so that the next server releases
+        // it after a crash.
         for (owner, _recorded) in owners {
             if self.lock_owners.lock().remove(handle, owner) {
                 self.unlock(owner.0, everything(owner.1, owner.2)).await;

@@ -1,8 +1,8 @@
 //! Names of files that were created on this mount and are still open for writing.
 //!
-//! The cluster lists only published files, but a program expects to see its own new files, as with `ls` during a `cp`.
-//! So the unpublished names are merged into directory pages. The published ones are used to notice that an open file
-//! has lost its name.
+//! The cluster lists only committed files, but applications expect to see their own new files, as
+//! with `ls` during a `cp`. Uncommitted names are therefore merged into directory pages. Committed
+//! names are used to detect that an open file was unlinked.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -11,8 +11,8 @@ use std::{
 
 use dfs_common::InodeId;
 
-/// Names by directory and by inode. Each inode has one name here; further hard links of an unpublished file are not
-/// listed.
+/// Names by directory and by inode. Each inode has one name here; further hard links of an
+/// uncommitted file are not listed.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     by_parent: HashMap<InodeId, BTreeMap<Vec<u8>, InodeId>>,
@@ -34,7 +34,7 @@ impl Names {
         self.by_ino.get(&ino).cloned()
     }
 
-    /// Removes `ino`, which was published or closed; returns its directory.
+    /// Removes `ino`, which was committed or closed; returns its directory.
     pub(crate) fn settle(&mut self, ino: InodeId) -> Option<InodeId> {
         let (parent, name) = self.by_ino.remove(&ino)?;
         self.forget_name(parent, &name);

@@ -1,18 +1,20 @@
-//! Tracks which version the cached pages of an inode belong to.
+//! Tracks which version of a file the kernel's page cache holds.
 //!
-//! The kernel has one page cache for each inode, but dfs has several versions. So the pages belong to one version at a
-//! time. A read handle of this version keeps them. The first handle of another version makes the kernel drop them; but
-//! while cached handles of one version are open, handles of other versions bypass the cache.
+//! The kernel has one page cache per inode, but a file can have several open versions, so the cache
+//! belongs to one version at a time. Read handles of that version keep it. The first handle of
+//! another version invalidates it, unless cached handles are still open, in which case the new
+//! handle bypasses the cache.
 //!
-//! Only the first READ through a new handle proves that the kernel has dropped the old pages. Until then no other
-//! handle may keep pages, because it could keep those that are about to be dropped.
+//! Only the first READ through a new handle proves that the kernel has dropped the old pages. Until
+//! then no other handle may keep the cache, because it could see stale pages.
 
 use std::{collections::HashMap, num::NonZeroUsize};
 
 use dfs_common::{FileId, InodeId};
 use lru::LruCache;
 
-/// Inodes whose cached version is remembered. If one is forgotten, the next open drops its pages.
+/// Number of inodes whose cached version is tracked. After an eviction, the next open invalidates
+/// the pages.
 const OWNERS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// How a read handle uses the page cache.
@@ -26,17 +28,17 @@ pub(crate) enum Caching {
     Bypass,
 }
 
-/// What is known about the kernel's page cache.
+/// The known state of the kernel's page cache.
 #[derive(Debug)]
 pub(crate) struct Pages {
     /// The version of the open cached handles, and their number.
     open: HashMap<InodeId, (FileId, usize)>,
     /// The version whose pages the kernel may have cached.
     owner: LruCache<InodeId, FileId>,
-    /// The version whose size the kernel got last. Answers may overtake each other, but the kernel ignores attributes
-    /// that were requested before those that it has.
+    /// The version whose size was last reported to the kernel. Replies may be reordered, but the
+    /// kernel ignores attributes requested before its current ones.
     told: LruCache<InodeId, FileId>,
-    /// The size that the kernel has for inodes with cached handles.
+    /// The kernel's size for inodes with cached handles.
     sizes: HashMap<InodeId, u64>,
 }
 
@@ -50,8 +52,8 @@ impl Pages {
         }
     }
 
-    /// Adds a read handle of `version`. Unless the result is [`Caching::Bypass`], it has to be removed by
-    /// [`Pages::close`].
+    /// Adds a read handle of `version`. Unless the result is [`CacheMode::Bypass`], it must be
+    /// removed with [`PageCacheTracker::close`].
     pub(crate) fn open(&mut self, ino: InodeId, version: FileId) -> Caching {
         let (current, count) = self.open.entry(ino).or_insert((version, 0));
         if *current != version {
@@ -65,7 +67,7 @@ impl Pages {
         }
     }
 
-    /// Notes a READ through a handle that was opened with [`Caching::Fresh`].
+    /// Records a READ through a handle opened with [`CacheMode::Fresh`].
     pub(crate) fn confirm(&mut self, ino: InodeId, version: FileId) {
         if self
             .open
@@ -89,8 +91,8 @@ impl Pages {
         }
     }
 
-    /// Notes that the cached handles of `old` continue with `new`. The cached pages end with `old`, so they belong to
-    /// no version until the kernel has dropped them.
+    /// Records that the cached handles of `old` advance to `new`. The cached pages end where `old`
+    /// ends, so they belong to no version until invalidated.
     pub(crate) fn follow(&mut self, ino: InodeId, old: FileId, new: FileId) {
         if let Some((current, _)) = self.open.get_mut(&ino)
             && *current == old
@@ -105,26 +107,28 @@ impl Pages {
         self.open.contains_key(&ino)
     }
 
-    /// The size that the kernel has for an inode with cached handles, where its last cached page ends. It is `size`,
-    /// unless [`Pages::set_size`] was called.
+    /// The kernel's size for an inode with cached handles, where its last cached page ends.
+    /// Defaults to `size` until [`PageCacheTracker::set_size`] is called.
     pub(crate) fn size(&mut self, ino: InodeId, size: u64) -> Option<u64> {
         self.is_read(ino)
             .then(|| *self.sizes.entry(ino).or_insert(size))
     }
 
-    /// Notes the new size that the kernel has.
+    /// Records the kernel's new size.
     pub(crate) fn set_size(&mut self, ino: InodeId, size: u64) {
         if self.is_read(ino) {
             self.sizes.insert(ino, size);
         }
     }
 
-    /// Notes that a write handle may put unpublished bytes into the cache, through a memory mapping.
+    /// Records that a write handle may put uncommitted data into the cache through a memory
+    /// mapping.
     pub(crate) fn soil(&mut self, ino: InodeId) {
         self.owner.pop(&ino);
     }
 
-    /// Notes that the kernel gets the size of `version`; `None` if the size belongs to no published version.
+    /// Records that the size of `version` is reported to the kernel; `None` for a size that matches
+    /// no committed version.
     pub(crate) fn tell(&mut self, ino: InodeId, version: Option<FileId>) {
         match version {
             Some(version) => drop(self.told.put(ino, version)),
@@ -132,13 +136,13 @@ impl Pages {
         }
     }
 
-    /// Whether the size that the kernel got last belongs to `version`.
+    /// Whether the size last reported to the kernel is that of `version`.
     pub(crate) fn is_told(&self, ino: InodeId, version: FileId) -> bool {
         self.told.peek(&ino) == Some(&version)
     }
 
-    /// Whether there are cached handles of another version than `current`. The kernel has one size for each inode, so
-    /// its attributes must not be cached then: each handle needs the size of its own version.
+    /// Whether there are cached handles of a version other than `current`. Attributes must not be
+    /// cached then, because each handle needs its own size and the kernel keeps only one.
     pub(crate) fn is_mixed(&self, ino: InodeId, current: Option<FileId>) -> bool {
         self.open
             .get(&ino)
@@ -161,7 +165,7 @@ mod tests {
         assert_eq!(
             pages.open(INO, ONE),
             Caching::Fresh,
-            "the first opener's drop may still be under way"
+            "the first invalidation may still be in progress"
         );
         pages.confirm(INO, ONE);
         assert_eq!(pages.open(INO, ONE), Caching::Keep);
@@ -205,7 +209,7 @@ mod tests {
         pages.close(INO, TWO);
         pages.close(INO, TWO);
         pages.follow(INO, ONE, TWO);
-        assert!(!pages.is_mixed(INO, Some(ONE)), "nobody has it open");
+        assert!(!pages.is_mixed(INO, Some(ONE)), "the file is not open");
         pages.set_size(INO, 300);
         assert_eq!(pages.size(INO, 100), None);
     }
@@ -217,7 +221,7 @@ mod tests {
         pages.tell(INO, Some(ONE));
         assert!(pages.is_told(INO, ONE) && !pages.is_told(INO, TWO));
         pages.tell(INO, None);
-        assert!(!pages.is_told(INO, ONE), "that of unpublished bytes");
+        assert!(!pages.is_told(INO, ONE), "the size includes uncommitted data");
     }
 
     #[test]

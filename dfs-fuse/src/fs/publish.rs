@@ -1,18 +1,20 @@
-//! When written bytes become a version of the file: flush, fsync, release, and the end of the mount's process.
+//! Commits dirty data on flush, fsync, release and upgrade.
 //!
-//! `docs/architecture.md` describes the state machine of a write handle. Two decisions are made here:
+//! `docs/architecture.md` describes the state machine of a write handle. Two optimizations are
+//! decided here:
 //!
-//! - If the only write handle of a new file is flushed, the file is published *and* its pending version ends. This
-//!   saves one call for each of the many small files of a `cp -a`. If a duplicate descriptor writes later, the writer
-//!   opens a new pending version.
-//! - If a file was only created or truncated so far, and the closing process has another descriptor of it, a shell is
-//!   closing a duplicate for `> file`. Publishing then waits for the next flush or the release, so that a command that
-//!   is killed before it writes leaves no empty file.
+//! - Flushing the only write handle of a new file commits it *and* releases the write lease, which
+//!   saves one RPC per small file in a `cp -a`. If a duplicate descriptor writes later, the writer
+//!   acquires a new lease.
+//! - If a file has only been created or truncated, and the closing process has another descriptor
+//!   for it, a shell is closing a duplicate for `> file`. The commit is then deferred to the next
+//!   flush or the release.
 //!
-//! What is only appended is also published while the file stays open, every `-o commit=` seconds.
+//! Appended data is also committed in the background, every `--commit-interval`.
 //!
-//! What a killed program has written is not published, since half a file must not replace a whole one. What it has only
-//! appended with `O_APPEND` is: logs are written like that, by programs that nobody ends in another way.
+//! With `killed=discard`, data written by a killed process is discarded, so that a partial file
+//! never replaces a complete one. Data appended with `O_APPEND` is still committed, because log
+//! writers are usually ended by a signal.
 
 use std::{
     sync::{Arc, Weak, atomic::Ordering},
@@ -91,7 +93,7 @@ impl<B: Backend> Fs<B> {
                         ino = inode.ino.0,
                         pid,
                         signal,
-                        "the writer was killed: nothing is published"
+                        "the writer was killed; discarding its uncommitted data"
                     );
                     inode.set_killed(Some(number));
                     return Ok(());
@@ -252,7 +254,7 @@ impl<B: Backend> Fs<B> {
             match self.save(&inode, interval).await {
                 // A removed file is not published.
                 Err(error) if error.code != ErrorCode::NotFound => {
-                    tracing::info!(ino = ino.0, %error, "what was appended is not published yet");
+                    tracing::info!(ino = ino.0, %error, "background commit failed");
                 }
                 Ok(()) | Err(_) => {}
             }
@@ -297,8 +299,8 @@ impl<B: Backend> Fs<B> {
         // The cluster answers, but others have published or removed the file, or the metadata node is older. Only a usual
         // publication can deal with that.
         let is_refused = |code| {
-            use ErrorCode::{AlreadyExists, InvalidArgument, NotFound, Stale};
-            matches!(code, AlreadyExists | InvalidArgument | NotFound | Stale)
+            use ErrorCode::{AlreadyExists, InvalidArgument, NotFound, NoWriteLease, VersionConflict};
+            matches!(code, AlreadyExists | InvalidArgument | NotFound | NoWriteLease | VersionConflict)
         };
         match self.save_last(inode).await {
             Ok(true) => Ok(()),
@@ -335,11 +337,11 @@ impl<B: Backend> Fs<B> {
             {
                 let why = match inode.is_beaten() {
                     true => {
-                        "a program has an empty new file open for writing, and the name belongs to a file of another \
-                         mount by now: end or restart that program"
+                        "a process has an empty new file open for writing whose name now \
+                         belongs to a file of another mount: stop or restart that process"
                     }
                     false => {
-                        "a file without a name is open for writing and would be lost with this process"
+                        "an unlinked file is open for writing, and its data would be lost"
                     }
                 };
                 return Err(Error::refused(libc::EBUSY, why));
@@ -376,10 +378,10 @@ impl<B: Backend> Fs<B> {
                 self.note_published(inode, writer, published, attr);
                 Ok(())
             }
-            // The file was removed while it was open. Nobody can see its content any more, as on a local disk. `Stale`
+            // The file was removed while it was open. Nobody can see its content any more, as on a local disk. `NoWriteLease`
             // does not say so, but that the cluster has refused this writer.
             Err(Error::Cluster(error)) if error.code == ErrorCode::NotFound => {
-                tracing::debug!(ino = inode.ino.0, %error, "a removed file is not published");
+                tracing::debug!(ino = inode.ino.0, %error, "skipped the commit of an unlinked file");
                 Ok(())
             }
             // Another mount has published a file under the name of this new one, which is empty.
@@ -437,7 +439,7 @@ impl<B: Backend> Fs<B> {
                 match writer.publish(SetAttr::default()).await {
                     Ok(attr) => inode.refresh(&attr, false),
                     Err(error) => {
-                        tracing::debug!(ino = inode.ino.0, %error, "readers of a removed file miss its end")
+                        tracing::debug!(ino = inode.ino.0, %error, "cannot commit an unlinked file for its readers")
                     }
                 }
             }
@@ -468,7 +470,7 @@ impl<B: Backend> Fs<B> {
                     left,
                     writer.publish_and_finish(left.set).await,
                 ) {
-                    tracing::warn!(ino = inode.ino.0, %error, "changes made after the last close are lost");
+                    tracing::warn!(ino = inode.ino.0, %error, "data written after the last close was lost");
                     self.give_up(writer).await;
                 }
             }

@@ -1,9 +1,9 @@
-//! Operations on ranges of open files: copies without data transfer, holes, and allocation.
+//! Range operations on open files: server-side copy, holes and allocation.
 //!
-//! `copy_file_range(2)` shares whole chunks. Bytes before the first chunk border, and a rest shorter than a chunk, are
-//! copied here, because the kernel would copy them in pieces of one page. After a short answer the kernel calls again
-//! for the rest. If the two offsets differ within their chunks, nothing can be shared, and the kernel reads and writes
-//! instead.
+//! `copy_file_range(2)` shares whole chunks. The unaligned head and tail are copied here, because
+//! the kernel would copy them one page at a time. After a short count the kernel calls again for
+//! the rest. If the two offsets are aligned differently within their chunks, nothing can be shared
+//! and the kernel falls back to read and write.
 
 use std::sync::Arc;
 
@@ -58,13 +58,13 @@ impl<B: Backend> Fs<B> {
         let Handle::Write { inode, .. } = &*target else {
             return Err(Error::refused(
                 libc::EBADF,
-                "the target of a copy was opened for reading",
+                "the target handle is not open for writing",
             ));
         };
         let Some(reader) = self.lender(from, &source).await? else {
             return Err(Error::refused(
                 libc::EOPNOTSUPP,
-                "unpublished content is copied by reading and writing",
+                "uncommitted data cannot be shared",
             ));
         };
         let len = len.min(reader.layout().size().saturating_sub(from.1));
@@ -79,7 +79,7 @@ impl<B: Backend> Fs<B> {
         if from.1 % chunk != to.1 % chunk {
             return Err(Error::refused(
                 libc::EOPNOTSUPP,
-                "the ranges lie differently within their chunks",
+                "the ranges are aligned differently within their chunks",
             ));
         }
         let _changing = inode.change_by(to.0, WriteOffset::At(to.1))?;
@@ -99,7 +99,8 @@ impl<B: Backend> Fs<B> {
         Ok(at - to.1)
     }
 
-    /// The published version that a handle reads; `None` if it reads unpublished content at this offset.
+    /// The committed version that a handle reads; `None` if it reads uncommitted data at this
+    /// offset.
     async fn lender(
         &self,
         (number, offset): (u64, u64),
@@ -137,7 +138,7 @@ impl<B: Backend> Fs<B> {
         let Handle::Write { inode, .. } = &*handle else {
             return Err(Error::refused(
                 libc::EBADF,
-                "the handle was opened for reading",
+                "the handle is not open for writing",
             ));
         };
         if what == Allocate::KeepSize {
@@ -145,7 +146,7 @@ impl<B: Backend> Fs<B> {
         }
         let end = offset
             .checked_add(len)
-            .ok_or_else(|| Error::refused(libc::EFBIG, "no file can be that long"))?;
+            .ok_or_else(|| Error::refused(libc::EFBIG, "the range exceeds the maximum file size"))?;
         let slot = self
             .writer_for(inode, number, WriteOffset::At(offset))
             .await?;
@@ -188,6 +189,6 @@ impl<B: Backend> Fs<B> {
                 }
             }
         };
-        found.ok_or_else(|| Error::refused(libc::ENXIO, "nothing of the kind follows"))
+        found.ok_or_else(|| Error::refused(libc::ENXIO, "no data or hole after this offset"))
     }
 }

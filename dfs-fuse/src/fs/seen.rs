@@ -1,13 +1,13 @@
-//! Caches attributes from listings until the kernel asks for them.
+//! Caches attributes from directory listings for the lookups that follow.
 //!
-//! Programs that walk a tree (`find`, `du`, `rm -r`, `rsync`) first read a whole directory and then look up each name,
-//! in another order. The kernel requests attributes together with a listing only for programs that alternate between
-//! the two, so each name would take a call to the cluster. Under a lease ([`super::coherence`]) listings are therefore
-//! always fetched with attributes, and the next lookup of each name is answered from here, once. This is as reliable as
-//! the kernel's own cache: changed names are dropped, and the attributes of changed inodes are not used.
+//! Tree walkers (`find`, `du`, `rm -r`, `rsync`) read a whole directory and then look up each name
+//! in a different order. The kernel uses READDIRPLUS only for applications that interleave the two,
+//! so each name would cost an RPC. Under a cache lease, listings are therefore always fetched with
+//! attributes, and the next lookup of each name is served from here, once. This is as consistent as
+//! the kernel's own cache: changed names are evicted, and attributes of changed inodes are ignored.
 //!
-//! Files with several names are not cached: if one of the names is removed, the cluster does not report which inode it
-//! belonged to.
+//! Files with several links are not cached, because the change feed does not say which inode an
+//! unlinked name referred to.
 
 use std::num::NonZeroUsize;
 
@@ -17,7 +17,8 @@ use lru::LruCache;
 
 use super::{Found, Fs, backend::Backend, coherence::Mark};
 
-/// Number of cached entries, each of 200 to 400 bytes. Listings are fetched with attributes up to this entry.
+/// Number of cached entries, each 200 to 400 bytes. Listings are fetched with attributes up to this
+/// position.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// Cached attributes, by directory and name.
@@ -35,10 +36,12 @@ impl<B: Backend> Fs<B> {
         index < SEEN_MAX.get() as u64 && self.coherence().is_leased()
     }
 
-    /// Caches entries of `dir` that were requested at `mark` and passed to the kernel without attributes.
+    /// Caches entries of `dir` that were requested at `seq` and returned to the kernel without
+    /// attributes.
     pub(super) fn see(&self, dir: InodeId, entries: &[DirEntry], mark: Mark) {
         let mut seen = self.seen.lock();
-        // Checked under the lock: a changed name is dropped either from this page or from the cache.
+        // Check under the lock, so that a changed name is either skipped here or evicted
+        // afterwards.
         if !self.coherence().is_leased() || self.coherence().has_changed(mark, &[dir]) {
             return;
         }
@@ -66,7 +69,7 @@ impl<B: Backend> Fs<B> {
         is_good.then(|| self.found(mark, attr))
     }
 
-    /// Drops a changed name. To be called after the change of its directory was noted.
+    /// Evicts a changed name. Call after recording the change of its directory.
     pub(crate) fn unsee(&self, parent: InodeId, name: &[u8]) {
         self.seen.lock().0.pop(&(parent, name.to_vec()));
     }

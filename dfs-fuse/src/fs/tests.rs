@@ -1,4 +1,4 @@
-//! Tests of the file system on a cluster in memory.
+//! Tests of the file system on an in-memory cluster.
 
 use std::{sync::atomic::AtomicBool, time::Instant};
 

@@ -1,7 +1,7 @@
-//! Extended attributes: those that users set, and two that dfs computes.
+//! Extended attributes: stored ones, and two virtual ones that dfs computes.
 //!
-//! `user.dfs.sha256` and `user.dfs.replicas` can be read but are not listed, because `cp -a` copies all listed
-//! attributes.
+//! `user.dfs.sha256` and `user.dfs.replicas` can be read but are not listed, because `cp -a` copies
+//! all listed attributes.
 
 use std::{fmt::Write as _, sync::Arc};
 
@@ -15,16 +15,17 @@ use super::{
     inode::open_published,
 };
 
-/// Prefix of the attributes that dfs computes.
+/// Prefix of the virtual attributes.
 const VIRTUAL_PREFIX: &[u8] = b"user.dfs.";
 /// Largest value that the kernel accepts (XATTR_SIZE_MAX), bytes.
 const VALUE_MAX: usize = 64 << 10;
 /// Bytes read at a time for a checksum.
 const HASH_STEP: usize = 1 << 20;
 
-/// The kernel asks for these attributes by itself, before writes and on exec. A call to the cluster each time would
-/// cost more than the write. dfs supports none of them and says so at once. The answer is "not supported" and not "not
-/// set", so that `ls -l` does not ask for every file, which makes it three times as fast on a cached tree.
+/// Attributes that the kernel requests on its own before writes and on exec. An RPC each time would
+/// cost more than the write, so they are rejected locally. The error is EOPNOTSUPP instead of
+/// ENODATA so that `ls -l` stops asking for every file, which makes it three times faster on a
+/// cached tree.
 const KERNEL_NAMES: [&[u8]; 6] = [
     b"security.capability",
     b"security.selinux",
@@ -34,7 +35,7 @@ const KERNEL_NAMES: [&[u8]; 6] = [
     b"security.SMACK64",
 ];
 
-/// The start of a version that was read for its checksum.
+/// The hash state of a partly read version.
 #[derive(Default)]
 pub(super) struct Hashed {
     hash: Sha256,
@@ -54,7 +55,7 @@ fn check_kept(name: &[u8]) -> Result<(), Error> {
     if name.starts_with(VIRTUAL_PREFIX) {
         return Err(Error::refused(
             libc::EPERM,
-            "attributes below user.dfs. are answered by dfs and cannot be changed",
+            "user.dfs.* attributes are read-only",
         ));
     }
     if is_kept(name) {
@@ -62,12 +63,12 @@ fn check_kept(name: &[u8]) -> Result<(), Error> {
     } else {
         Err(Error::refused(
             libc::EOPNOTSUPP,
-            "dfs does not keep this attribute",
+            "unsupported extended attribute",
         ))
     }
 }
 
-/// Whether the cluster keeps attributes with this name. dfs answers for the others.
+/// Whether the cluster stores attributes with this name. All others are handled by the mount.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
     [&b"user."[..], b"trusted.", b"security."]
         .iter()
@@ -86,13 +87,14 @@ impl<B: Backend> Fs<B> {
             _ if is_kept(name) => Ok(self.backend.getxattr(ino, name).await?),
             _ => Err(Error::refused(
                 libc::EOPNOTSUPP,
-                "dfs does not keep this attribute",
+                "unsupported extended attribute",
             )),
         }
     }
 
-    /// Names of all attributes that users have set, each followed by a NUL byte. Names with the prefix `trusted.` are
-    /// only for root: the kernel protects their values, but leaves the names to the file system.
+    /// Returns the names of all stored attributes, each followed by a NUL byte. `trusted.` names
+    /// are listed only for root: the kernel protects their values but leaves the names to the file
+    /// system.
     pub(crate) async fn listxattr(&self, ino: InodeId, is_root: bool) -> Result<Vec<u8>, Error> {
         let mut names = self.backend.listxattr(ino).await?;
         names.retain(|name| is_root || !name.starts_with(b"trusted."));
@@ -124,15 +126,15 @@ impl<B: Backend> Fs<B> {
         Ok(())
     }
 
-    /// SHA-256 of the published content, in the format of `sha256sum`. For a file that consists of one complete chunk
-    /// it is in the layout. Otherwise the content is read, once for each version.
+    /// SHA-256 of the committed content, in hex. A single-chunk file has it in its layout. Other
+    /// files are read, once per version.
     ///
-    /// The time limit for an answer drops this future. A large file takes longer than that, so what was read until then
-    /// is kept for the next call.
+    /// Hashing a large file outlasts the request timeout, which drops this future, so the hash
+    /// state is kept for the next call.
     async fn sha256(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
         let reader = open_published(&*self.backend, ino).await.map_err(no_file)?;
         let Some(reader) = reader else {
-            return Err(Error::refused(libc::ENODATA, "never published"));
+            return Err(Error::refused(libc::ENODATA, "the file has no committed version"));
         };
         let Layout::Replicated {
             file_id,
@@ -148,14 +150,14 @@ impl<B: Backend> Fs<B> {
             return Ok(hex(&chunk.sha256));
         }
         let hashed = Arc::clone(self.sha256s.lock().get_or_insert(file_id, Arc::default));
-        // Others who ask for the same version wait here.
+        // Concurrent requests for the same version wait here.
         let mut hashed = hashed.lock().await;
         while hashed.bytes < size {
             let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
             if pieces.iter().all(Bytes::is_empty) {
                 return Err(Error::refused(
                     libc::EIO,
-                    "the version is shorter than its layout says",
+                    "the file is shorter than its layout",
                 ));
             }
             for piece in pieces {
@@ -166,8 +168,8 @@ impl<B: Backend> Fs<B> {
         Ok(hex(&hashed.hash.clone().finish()))
     }
 
-    /// The nodes of each chunk, one line per chunk: its index, then the names of the nodes. Truncated to the largest
-    /// possible value.
+    /// Lists the replicas, one line per chunk: its index, then the node names. Truncated to the
+    /// maximum value size.
     async fn replicas(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
         let (_, layout, nodes) = self
             .backend
@@ -200,11 +202,11 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-/// Turns errors that mean "no published file" into ENODATA.
+/// Maps errors that mean "not a committed file" to ENODATA.
 fn no_file(error: Error) -> Error {
     match error.errno() {
         libc::EISDIR | libc::EINVAL | libc::ENOENT | libc::ESTALE => {
-            Error::refused(libc::ENODATA, "only published files have this attribute")
+            Error::refused(libc::ENODATA, "only committed files have this attribute")
         }
         _ => error,
     }

@@ -1,4 +1,4 @@
-//! Runs the work of a request, and passes its outcome to the reply.
+//! Runs the future of each request under a deadline and passes its result to the reply.
 
 use std::{
     fmt,
@@ -13,8 +13,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_client::{Dfs, mounts::Trouble};
-use dfs_proto::metrics::{Counter, Family, Latencies, Registry, latencies_by};
+use dfs_client::{Client, mount_control::LastError};
+use dfs_proto::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use fuser::{
     Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
 };
@@ -35,29 +35,29 @@ use crate::fs::{Found, Fs, cancellation, error::Error, file::WriteOffset};
 /// The adapter between FUSE and the file system. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Adapter {
-    pub(super) fs: Arc<Fs<Dfs>>,
-    dfs: Dfs,
+    pub(super) fs: Arc<Fs<Client>>,
+    dfs: Client,
     runtime: Handle,
     pub(super) counters: Arc<Counters>,
     flights: Arc<Flights>,
     gate: Arc<Gate>,
-    /// Whether the kernel manages locks itself, without the cluster.
+    /// Whether the kernel handles locks locally.
     pub(super) has_local_locks: bool,
-    /// Whether requests that the kernel sends again can be repeated safely, because the previous process has left none
-    /// half done.
+    /// Whether all resent requests can be executed, because the previous server shut down cleanly
+    /// with none in progress.
     pub(super) may_repeat: bool,
 }
 
-/// Statistics since this process has served the mount.
+/// Request statistics of this server process.
 #[derive(Debug)]
 pub(crate) struct Counters {
     requests: AtomicU64,
     refusals: AtomicU64,
     failures: AtomicU64,
-    last_error: Mutex<Option<Trouble>>,
-    /// Time until the answer, by operation.
-    answered: Latencies<[(&'static str, &'static str); 1]>,
-    /// `refusals` and `failures`, by operation.
+    last_error: Mutex<Option<LastError>>,
+    /// Request latency, by operation.
+    answered: LatencyFamily<[(&'static str, &'static str); 1]>,
+    /// `rejected` and `failed`, by operation.
     errors: Family<[(&'static str, &'static str); 2], Counter>,
     read_bytes: Counter,
     written_bytes: Counter,
@@ -70,7 +70,7 @@ impl Default for Counters {
             refusals: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             last_error: Mutex::default(),
-            answered: latencies_by(),
+            answered: latency_family(),
             errors: Family::default(),
             read_bytes: Counter::default(),
             written_bytes: Counter::default(),
@@ -83,13 +83,13 @@ impl fmt::Display for Counters {
         let (requests, refusals, failures) = self.counts();
         write!(
             f,
-            "{requests} requests, {refusals} refused, {failures} failed"
+            "{requests} requests, {refusals} rejected, {failures} failed"
         )
     }
 }
 
 impl Counters {
-    /// Number of operations: all, refused, and failed.
+    /// Returns the numbers of all, rejected and failed requests.
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         (
@@ -99,33 +99,34 @@ impl Counters {
         )
     }
 
-    pub(crate) fn last_error(&self) -> Option<Trouble> {
+    pub(crate) fn last_error(&self) -> Option<LastError> {
         self.last_error.lock().clone()
     }
 
     /// Adds the counters to `registry`.
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let help = "Time until the kernel got the answer, by operation";
+        let help = "Latency of FUSE requests, by operation";
         registry.register(
             "dfs_mount_operation_duration_seconds",
             help,
             self.answered.clone(),
         );
-        let help = "Operations refused for ordinary reasons, such as a name that does not exist, and those that failed";
+        let help = "FUSE requests that were rejected with an expected error such as ENOENT, or that \
+         failed";
         registry.register("dfs_mount_operation_errors", help, self.errors.clone());
         registry.register(
             "dfs_mount_read_bytes",
-            "Bytes that the kernel has read",
+            "Bytes read by the kernel",
             self.read_bytes.clone(),
         );
         registry.register(
             "dfs_mount_written_bytes",
-            "Bytes that the kernel has written",
+            "Bytes written by the kernel",
             self.written_bytes.clone(),
         );
     }
 
-    /// An operation is answered that was asked for at `began`.
+    /// Records the latency of a request received at `began`.
     fn took(&self, operation: Operation, began: Instant) {
         let label = [("operation", operation.name())];
         self.answered
@@ -133,7 +134,7 @@ impl Counters {
             .observe(began.elapsed().as_secs_f64());
     }
 
-    /// Answers a read.
+    /// Replies to a read.
     pub(super) fn reply_data(&self, pieces: &[Bytes], reply: ReplyData) {
         self.read_bytes
             .inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
@@ -144,13 +145,14 @@ impl Counters {
         }
     }
 
-    /// Answers a write of `length` bytes.
+    /// Replies to a write of `length` bytes.
     pub(super) fn reply_written(&self, length: u32, reply: ReplyWrite) {
         self.written_bytes.inc_by(length.into());
         reply.written(length);
     }
 
-    /// Logs the error of an operation and returns its errno. No other function does this.
+    /// Counts and logs the error of a request, and returns its errno. Request errors are logged
+    /// only here.
     pub(super) fn errno(&self, asked: Asked, error: &Error) -> Errno {
         let operation = asked.operation.name();
         let ino = asked.ino.0;
@@ -168,7 +170,7 @@ impl Counters {
             let at = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .unwrap_or_default();
-            let trouble = Trouble {
+            let trouble = LastError {
                 operation: operation.to_owned(),
                 ino,
                 text: error.to_string(),
@@ -177,13 +179,13 @@ impl Counters {
             *self.last_error.lock() = Some(trouble);
         } else {
             self.refusals.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(operation, ino, %error, errno = error.errno(), "operation refused");
+            tracing::debug!(operation, ino, %error, errno = error.errno(), "operation rejected");
         }
         Errno::from_i32(error.errno())
     }
 }
 
-pub(super) fn reply_entry(fs: &Fs<Dfs>, found: &Found, reply: ReplyEntry) {
+pub(super) fn reply_entry(fs: &Fs<Client>, found: &Found, reply: ReplyEntry) {
     let entry_ttl = fs.coherence().entry_ttl();
     reply.entry_with_ttls(
         &found.ttl,
@@ -200,7 +202,7 @@ pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<Found, Errno>) 
     }
 }
 
-/// Answers with an extended attribute, or only with its length if the program has room for `size` = 0 bytes.
+/// Replies with an extended attribute, or only with its length if `size` is 0.
 pub(super) fn reply_xattr(
     size: u32,
     reply: ReplyXattr,
@@ -215,40 +217,41 @@ pub(super) fn reply_xattr(
     }
 }
 
-/// Whether an operation has failed but may still take effect.
+/// Whether an operation failed but may still take effect.
 pub(super) fn is_uncertain<T>(outcome: &Result<T, Error>) -> bool {
     outcome
         .as_ref()
         .is_err_and(|error| error.errno() == libc::EIO)
 }
 
-/// The answer to a repeated request that cannot be repeated safely.
+/// The error for a resent request that is not idempotent.
 fn outcome_unknown() -> Error {
     Error::refused(
         libc::EIO,
-        "the process that was asked before has died: the outcome is unknown",
+        "the previous FUSE server died during this request; the outcome is unknown",
     )
 }
 
-/// For operations whose unclaimed outcome needs no cleanup.
+/// Cleanup for results that hold no resources.
 async fn forget<T>(_: T) {}
 
-/// Returns after `limit`. With `moves_chunks`, time in which a slow link is busy does not count.
-async fn late(dfs: &Dfs, limit: Duration, moves_chunks: bool) {
+/// Completes after `limit`. With `transfers_data`, time during which a slow link makes progress is
+/// not counted.
+async fn late(dfs: &Client, limit: Duration, moves_chunks: bool) {
     if moves_chunks {
-        // The future never finishes, so this returns when the time is up.
-        let _ = dfs.patience(limit).wait(pending::<()>()).await;
+        // The inner future never completes, so this returns at the timeout.
+        let _ = dfs.stall_timeout(limit).wait(pending::<()>()).await;
     } else {
         sleep(limit).await;
     }
 }
 
 impl Adapter {
-    /// Creates an adapter for `fs` on `dfs`. Answers run on `runtime` and take at most a few times the deadline of
-    /// `dfs`, or longer if a slow link is busy with them.
+    /// Creates an adapter for `fs`. Requests run on `runtime` and take at most a few times the
+    /// client's deadline, or longer while a slow link makes progress.
     pub(crate) fn new(
-        fs: Arc<Fs<Dfs>>,
-        dfs: Dfs,
+        fs: Arc<Fs<Client>>,
+        dfs: Client,
         runtime: Handle,
         counters: Arc<Counters>,
     ) -> Self {
@@ -267,41 +270,42 @@ impl Adapter {
         }
     }
 
-    /// Allows all requests that the kernel sends again to be repeated, because the previous process has ended in good
-    /// order.
+    /// Allows all resent requests to be executed. Call this if the previous server shut down
+    /// cleanly.
     pub(crate) fn repeat_everything(&mut self) {
         self.may_repeat = true;
     }
 
-    /// Sets whether the kernel manages locks itself.
+    /// Sets whether the kernel handles locks locally.
     pub(crate) fn set_local_locks(&mut self, are_local: bool) {
         self.has_local_locks = are_local;
     }
 
-    /// The gate that every operation passes.
+    /// The gate that every request passes.
     pub(crate) fn gate(&self) -> Arc<Gate> {
         Arc::clone(&self.gate)
     }
 
-    /// The operations that are waiting for something.
+    /// The requests that are currently blocked.
     pub(crate) fn flights(&self) -> Arc<Flights> {
         Arc::clone(&self.flights)
     }
 
-    /// Whether a previous process may have done what is asked, and doing it again would do it twice.
+    /// Whether a previous server may already have executed this non-idempotent request.
     fn is_uncertain_already(&self, asked: Asked) -> bool {
         asked.is_resent && !asked.operation.can_be_repeated() && !self.may_repeat
     }
 
-    /// To be called before a write through `handle`. If it will be answered with an error because its outcome is unknown,
-    /// the bytes may be missing, which the program learns once more when it syncs or closes the file.
+    /// Call before a write through `handle`. If the write is going to fail because its outcome is
+    /// unknown, records the error on the handle, so that the next fsync or close reports it too.
     pub(super) fn doubt_write(&self, asked: Asked, handle: u64, place: WriteOffset) {
         if self.is_uncertain_already(asked) {
             self.fs.fail(handle, place, &outcome_unknown());
         }
     }
 
-    /// Runs `work`, which probably finishes at once, and passes the outcome to `reply`.
+    /// Polls `work` on the request thread, moves it to the runtime if it is pending, and passes the
+    /// result to `reply`.
     pub(super) fn answer<T, W>(
         &self,
         asked: Asked,
@@ -321,20 +325,20 @@ impl Adapter {
         match first {
             Ok(poll) if poll.is_pending() => drop(self.runtime.spawn(answer)),
             Ok(_) => {}
-            // The reply is dropped and answers EIO. The mount continues.
+            // Dropping the reply sends EIO. The mount continues.
             Err(_) => {
                 tracing::error!(
                     asked.operation = asked.operation.name(),
                     ino = asked.ino.0,
-                    "an operation panicked"
+                    "request handler panicked"
                 )
             }
         }
     }
 
-    /// Returns the outcome of `work` if it finishes without waiting. Otherwise `work` is dropped half way. The other part of
-    /// the result is to be dropped after the kernel has got the answer: if another process took over before, the kernel
-    /// would ask it to do the same again.
+    /// Returns the result of `work` if it completes without blocking; otherwise drops `work`. Hold
+    /// the guard until the reply is sent: after a takeover in between, the kernel would resend the
+    /// request.
     pub(super) fn at_once<T>(
         &self,
         asked: Asked,
@@ -356,7 +360,7 @@ impl Adapter {
                 tracing::error!(
                     asked.operation = asked.operation.name(),
                     ino = asked.ino.0,
-                    "an operation panicked"
+                    "request handler panicked"
                 );
                 Err(Errno::EIO)
             }
@@ -366,8 +370,8 @@ impl Adapter {
         Some((outcome, inside))
     }
 
-    /// Runs `work`, which needs the cluster, and passes the outcome to `reply`. It starts on the runtime: started on
-    /// this thread, every message to a task of the runtime would have to wake the runtime.
+    /// Spawns `work`, which needs an RPC, and passes the result to `reply`. Starting it on the
+    /// request thread would cost a runtime wake-up for every message to another task.
     pub(super) fn ask<T, W>(
         &self,
         asked: Asked,
@@ -380,7 +384,8 @@ impl Adapter {
         self.ask_for(asked, work, forget, reply);
     }
 
-    /// Like [`Self::ask`]. If nobody waits for the outcome any more, it is passed to `give_back`.
+    /// Like [`Self::spawn`]. If `work` succeeds after the request was cancelled, its result is
+    /// passed to `cleanup`.
     pub(super) fn ask_for<T, W, G, B>(
         &self,
         asked: Asked,
@@ -424,8 +429,9 @@ impl Adapter {
             timed.took(asked.operation, began);
             reply(outcome);
         };
-        // Entered before the work begins, so that shutting the gate also waits for requests that have not started yet.
-        // Waiting for a lock does not count, because it may take for ever, and it continues in the next process.
+        // Enter before spawning, so that closing the gate also waits for requests that have not
+        // started yet. Blocking lock requests are exempt: they may wait forever, and they continue
+        // in the next server.
         let gate = Arc::clone(&self.gate);
         let waits_for_lock = asked.operation == Operation::SetlkWait;
         let inside = if waits_for_lock {
@@ -445,7 +451,7 @@ impl Adapter {
             }
             let answered = Arc::new(AtomicBool::new(false));
             let mut work = std::pin::pin!(cancellation::scope(Arc::clone(&answered), work));
-            // Most operations finish without waiting and are not added to `flights`.
+            // Most requests complete without blocking and are never registered as in flight.
             let outcome = match poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await {
                 Poll::Ready(outcome) => Ok(outcome),
                 Poll::Pending => {
@@ -469,8 +475,8 @@ impl Adapter {
                     answered.store(true, Ordering::Release);
                     reply(Err(counters.errno(asked, &error)));
                     let late = match asked.operation.outlives_answer() {
-                        // Runs to its end, which the deadlines of its calls guarantee. Otherwise a handle or lock that
-                        // it has counted would stay counted.
+                        // Run to completion, which the RPC deadlines guarantee. Otherwise a handle
+                        // or lock would leak.
                         true if asked.operation.counts_handles() => work.await.ok(),
                         true => timeout(limit, work).await.ok().and_then(Result::ok),
                         false => None,
@@ -478,7 +484,8 @@ impl Adapter {
                     if let Some(unclaimed) = late {
                         give_back(unclaimed).await;
                     } else if asked.operation.changes_names() {
-                        // An attempt without an answer may have changed them since the first doubt.
+                        // An unacknowledged attempt may have taken effect since the first
+                        // invalidation.
                         fs.doubt();
                     }
                 }
@@ -520,7 +527,7 @@ mod tests {
     async fn no_process_takes_over_before_the_kernel_has_the_answer_to_a_write() {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
-        let dfs = Dfs::connect_admin(options).await.expect("valid options");
+        let dfs = Client::connect_lazy(options).await.expect("valid options");
         let options = fs::Options {
             root: InodeId::ROOT,
             write_once: false,
@@ -537,17 +544,17 @@ mod tests {
         };
         let (outcome, inside) = adapter
             .at_once(asked, async { Some(Ok(())) })
-            .expect("it need not wait");
+            .expect("the write does not block");
         outcome.expect("written");
         assert!(
             !adapter.gate().shut(Duration::from_millis(10)).await,
-            "not answered yet"
+            "the reply has not been sent"
         );
         drop(inside);
         assert!(adapter.gate().shut(Duration::from_secs(60)).await);
         assert!(
             adapter.at_once(asked, async { Some(Ok(())) }).is_none(),
-            "the next process does it"
+            "the write is left to the next server"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Conversions between types of dfs and of FUSE.
+//! Conversions between dfs types and FUSE types.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,12 +8,12 @@ use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, TimeOrNow};
 
 use crate::fs::{dir::Listing, file::Opened, pages::Caching};
 
-/// Preferred size of reads and writes in stat(2), bytes. `cp` uses this size anyway. It also makes stdio buffers large
-/// enough that a program which writes line by line does not need a request for each 4 KiB.
+/// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
+/// buffers large enough that line-by-line writers do not send a request per 4 KiB.
 const BLOCK_BYTES: u32 = 128 << 10;
-/// Unit of the numbers in statfs(2), bytes.
+/// Block size reported by statfs(2), bytes.
 const SPACE_UNIT_BYTES: u64 = 4096;
-/// Number of free inodes in statfs(2). There is no limit, but some programs stop at 0.
+/// Free inode count reported by statfs(2). There is no limit, but some applications stop at 0.
 const INODES_FREE: u64 = 1 << 32;
 
 pub(super) fn kind(kind: FileKind) -> FileType {
@@ -28,7 +28,7 @@ pub(super) fn kind(kind: FileKind) -> FileType {
     }
 }
 
-/// Kind of an inode from the mode of mknod(2); `None` if it is unknown.
+/// Decodes the file type in a mknod(2) mode; `None` if it is unknown.
 pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
     match mode & libc::S_IFMT {
         libc::S_IFREG | 0 => Some(FileKind::File),
@@ -49,10 +49,10 @@ fn system_time(ns: i64) -> SystemTime {
     }
 }
 
-/// Decodes a time that a program sets.
+/// Decodes a timestamp set by an application.
 ///
-/// The kernel sends -1.5 s as -2 s and 0.5 s. fuser 0.18.0 turns this into 2.5 s before the epoch
-/// (`system_time_from_time`, marked there as to be done), which is corrected here.
+/// The kernel sends -1.5 s as -2 s + 0.5 s. fuser 0.18.0 turns this into 2.5 s before the epoch (a
+/// known gap in `system_time_from_time`), which is corrected here.
 pub(super) fn set_time(time: TimeOrNow) -> SetTime {
     let nanoseconds = |distance: Duration| i64::try_from(distance.as_nanos()).unwrap_or(i64::MAX);
     match time {
@@ -92,7 +92,7 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
     }
 }
 
-/// Attributes for a name that does not exist. The kernel only checks that the inode number is 0.
+/// Attributes of a negative entry. The kernel only checks that the inode number is 0.
 pub(super) fn nothing() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),
@@ -113,7 +113,7 @@ pub(super) fn nothing() -> FileAttr {
     }
 }
 
-/// Tells the kernel how to use its page cache for an open file, and whether to send FLUSH.
+/// Open flags that select the page cache mode and whether the kernel sends FLUSH.
 pub(super) fn fopen_flags(opened: Opened) -> FopenFlags {
     let pages = match opened.caching {
         Caching::Keep => FopenFlags::FOPEN_KEEP_CACHE,
@@ -127,18 +127,18 @@ pub(super) fn fopen_flags(opened: Opened) -> FopenFlags {
     }
 }
 
-/// Tells the kernel how to use its cache for the listing of an open directory.
+/// Open flags that select the readdir cache mode.
 pub(super) fn listing_flags(listing: Listing) -> FopenFlags {
     match listing {
         Listing::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
         Listing::Fresh => FopenFlags::FOPEN_CACHE_DIR,
-        // Without FOPEN_CACHE_DIR the kernel neither reads nor fills the cache. FOPEN_KEEP_CACHE only prevents it from
-        // dropping a listing that others use.
+        // Without FOPEN_CACHE_DIR the kernel neither reads nor fills the cache. FOPEN_KEEP_CACHE
+        // only stops it from dropping a listing that other handles use.
         Listing::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
     }
 }
 
-/// Sends the space that users can fill, counting one copy of each chunk.
+/// Replies with usable space: raw space divided by the replication factor.
 pub(super) fn reply_statfs(space: &StatFs, reply: ReplyStatfs) {
     let copies = u64::from(space.replication.max(1));
     let units = |bytes: u64| bytes / copies / SPACE_UNIT_BYTES;

@@ -1,9 +1,10 @@
-//! Operations in flight that wait for something: who asked for them, since when, and how to end them early.
+//! Tracks blocked requests, so that they can be listed and cancelled.
 //!
-//! A program that waits for the answer to a FUSE request cannot even be killed before the answer arrives, and fuser
-//! does not pass on FUSE_INTERRUPT. So programs that have waited for a moment are checked for pending signals, and a
-//! killed one gets its answer at once. The work itself continues in the background until its own deadline, because it
-//! may have reached the cluster already; what it opened or locked is then released.
+//! A process that waits for a FUSE reply cannot be killed until the reply arrives, and fuser does
+//! not forward FUSE_INTERRUPT. Callers of blocked requests are therefore polled for pending
+//! signals, and a killed caller gets an immediate error. The operation continues in the background
+//! until its own deadline, because it may already have reached the cluster; any handle or lock that
+//! it acquires is then released.
 
 use std::{
     collections::BTreeMap,
@@ -24,25 +25,26 @@ use crate::fs::{
     error::Error,
 };
 
-/// How often waiting programs are checked for pending signals: short enough that Ctrl-C seems to work at once.
+/// Interval between checks for pending signals; short enough that Ctrl-C feels immediate.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An operation that moves chunks may take this many times as long as one call to the cluster: it may need many calls.
+/// Timeout of an operation that transfers chunks, as a multiple of the RPC deadline. It may need
+/// many RPCs.
 pub(crate) const TRANSFER_TIME_FACTOR: u32 = 4;
-/// How much later than the client's own deadline an operation ends: the client's error says more than ours.
+/// Added to the client's deadline, so that the client's more specific error arrives first.
 const CLIENT_GRACE: Duration = Duration::from_secs(1);
-/// Longer than any machine runs.
+/// Effectively infinite.
 const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// `FUSE_UNIQUE_RESEND` of include/uapi/linux/fuse.h.
 const RESENT_BIT: u64 = 1 << 63;
 
-/// What was asked for, and by whom.
+/// Identifies a request and its caller.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
     pub(super) operation: Operation,
     pub(super) ino: INodeNo,
-    /// The thread that waits for the answer; 0 if it is unknown.
+    /// The calling thread; 0 if unknown.
     pub(super) pid: u32,
-    /// Whether the kernel sent the same request to a previous process of this mount.
+    /// Whether the kernel already sent this request to a previous server.
     pub(super) is_resent: bool,
 }
 
@@ -56,7 +58,7 @@ impl Asked {
         }
     }
 
-    /// How long the operation may take, given the deadline of one call to the cluster.
+    /// The timeout of the request, given the deadline of one RPC.
     pub(super) fn time_limit(&self, call_deadline: Duration) -> Duration {
         if self.operation == Operation::SetlkWait {
             NO_DEADLINE
@@ -68,23 +70,23 @@ impl Asked {
     }
 }
 
-/// Why an operation was answered before its work was done.
+/// Why a request was cancelled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ending {
-    /// The waiting program was killed.
+    /// The caller was killed.
     Killed,
-    /// The program waited for a lock and got a signal.
+    /// The caller received a signal while waiting for a lock.
     Interrupted,
-    /// An administrator ended it.
+    /// An administrator ran `dfsctl mount abort`.
     Aborted,
 }
 
 impl Ending {
     pub(super) fn error(self) -> Error {
         match self {
-            Self::Killed => Error::refused(libc::EINTR, "the program was killed"),
-            Self::Interrupted => Error::refused(libc::EINTR, "the program got a signal"),
-            Self::Aborted => Error::refused(libc::EIO, "ended by an administrator"),
+            Self::Killed => Error::refused(libc::EINTR, "the calling process was killed"),
+            Self::Interrupted => Error::refused(libc::EINTR, "interrupted by a signal"),
+            Self::Aborted => Error::refused(libc::EIO, "aborted by an administrator"),
         }
     }
 }
@@ -95,7 +97,7 @@ struct Flight {
     end: oneshot::Sender<Ending>,
 }
 
-/// An operation as an administrator sees it.
+/// A blocked request, as shown in the status report.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Waiting {
     pub(crate) operation: &'static str,
@@ -105,14 +107,14 @@ pub(crate) struct Waiting {
     pub(crate) waits_for_lock: bool,
 }
 
-/// All operations in flight that wait for something.
+/// All blocked requests.
 #[derive(Default)]
 pub(crate) struct Flights {
     next: AtomicU64,
     table: Mutex<BTreeMap<u64, Flight>>,
 }
 
-/// The entry of one operation in [`Flights`]; dropping it removes the operation.
+/// Registration of one request in [`InflightRequests`]; dropping it unregisters the request.
 pub(super) struct FlightGuard {
     flights: Arc<Flights>,
     number: u64,
@@ -120,7 +122,7 @@ pub(super) struct FlightGuard {
 }
 
 impl FlightGuard {
-    /// Waits until somebody ends the operation.
+    /// Waits until the request is cancelled.
     pub(super) async fn ended(&mut self) -> Ending {
         // The sender is dropped without a message only after this guard was dropped.
         (&mut self.ending).await.unwrap_or(Ending::Aborted)
@@ -154,12 +156,12 @@ impl Flights {
 
     fn end(&self, number: u64, why: Ending) {
         if let Some(flight) = self.table.lock().remove(&number) {
-            // Fails if the operation has just finished.
+            // Fails if the request has just completed.
             let _ = flight.end.send(why);
         }
     }
 
-    /// Ends all waiting operations; returns their number.
+    /// Cancels all blocked requests and returns their number.
     pub(crate) fn abort(&self) -> usize {
         let all = std::mem::take(&mut *self.table.lock());
         let count = all.len();
@@ -169,7 +171,7 @@ impl Flights {
         count
     }
 
-    /// The waiting operations, the oldest first.
+    /// The blocked requests, oldest first.
     pub(crate) fn waiting(&self) -> Vec<Waiting> {
         let table = self.table.lock();
         let list = table.values().map(|Flight { asked, begun, .. }| Waiting {
@@ -192,7 +194,7 @@ impl Flights {
     }
 }
 
-/// Ends the operations of killed programs, until `flights` is dropped.
+/// Cancels the requests of killed processes, until `inflight` is dropped.
 pub(crate) async fn watch(flights: Weak<Flights>) {
     loop {
         sleep(POLL_INTERVAL).await;

@@ -1,7 +1,7 @@
-//! A gate that every operation passes, so that a process can hand over its mount with no operation in progress.
+//! Quiesces the mount, so that a takeover can happen with no request in progress.
 //!
-//! While the gate is shut, operations wait before they have any effect. The kernel sends them to the next process
-//! again. If this process has to continue after all, they continue here.
+//! While the gate is closed, new requests wait before they have any effect, and the kernel resends
+//! them to the next server. If the takeover is abandoned, the gate reopens and they continue here.
 
 use std::{
     sync::{
@@ -23,7 +23,7 @@ pub(crate) struct Gate {
     is_shut: watch::Sender<bool>,
 }
 
-/// An operation that has passed the gate, until this is dropped.
+/// Counts a request as active until dropped.
 #[derive(Debug)]
 pub(super) struct Inside(Arc<Gate>);
 
@@ -48,7 +48,7 @@ impl Default for Gate {
 impl Gate {
     /// Enters if the gate is open.
     pub(super) fn try_enter(self: &Arc<Self>) -> Option<Inside> {
-        // Counted before the check, so that whoever shuts the gate afterwards waits for this operation.
+        // Increment before checking, so that a concurrent `close` waits for this request.
         self.inside.fetch_add(1, Ordering::SeqCst);
         let inside = Inside(Arc::clone(self));
         (!*self.is_shut.borrow()).then_some(inside)
@@ -65,8 +65,8 @@ impl Gate {
         }
     }
 
-    /// Shuts the gate and waits until nobody is inside. Returns whether this happened within `patience`; otherwise the
-    /// gate is open again.
+    /// Closes the gate and waits for active requests to finish. On timeout, reopens the gate and
+    /// returns `false`.
     pub(crate) async fn shut(&self, patience: Duration) -> bool {
         self.is_shut.send_replace(true);
         let empty = async {
@@ -96,7 +96,7 @@ mod tests {
         let inside = gate.enter().await;
         assert!(
             !gate.shut(Duration::from_millis(10)).await,
-            "somebody is inside"
+            "a request is active"
         );
         let other = gate.try_enter().expect("open again");
         let shutting = tokio::spawn({
@@ -115,6 +115,6 @@ mod tests {
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
         gate.open();
-        waiting.await.expect("it came in");
+        waiting.await.expect("the request entered");
     }
 }

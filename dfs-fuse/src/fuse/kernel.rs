@@ -1,4 +1,4 @@
-//! Sends notifications to the kernel, which make it drop or update its caches.
+//! Sends FUSE notifications that invalidate or update the kernel's caches.
 
 use std::{
     fs::File,
@@ -21,34 +21,34 @@ use parking_lot::Mutex;
 
 use crate::fs::coherence;
 
-/// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: makes the kernel look up every name again. Since Linux 6.16;
-/// unknown to fuser 0.18.
+/// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: invalidates all dentries. Since Linux
+/// 6.16; not supported by fuser 0.18.
 const NOTIFY_INC_EPOCH: i32 = 8;
 /// `FUSE_NOTIFY_INVAL_ENTRY` of the same file.
 const NOTIFY_INVAL_ENTRY: i32 = 3;
-/// `FUSE_EXPIRE_ONLY`: the kernel looks up the name again before it uses it, but does not drop it. Dropping it would
-/// unmount what is mounted there, and programs working in that directory would have no path to it. Kernels before 6.2
-/// drop it anyway.
+/// `FUSE_EXPIRE_ONLY`: the kernel revalidates the dentry before its next use instead of dropping
+/// it. Dropping it would detach submounts and break the working directory of processes inside it.
+/// Kernels before 6.2 drop it regardless.
 const EXPIRE_ONLY: u32 = 1;
 
-/// The kernel's side of a running session.
+/// Sends notifications over the FUSE device.
 pub(crate) struct Kernel {
-    /// The cluster's inode that the kernel calls 1.
+    /// The inode that the kernel knows as inode 1.
     root: InodeId,
     notifier: Notifier,
     device: File,
     below: Below,
 }
 
-/// How often the mounts in containers are checked. The kernel does not announce their changes.
+/// Interval between scans of other mount namespaces, whose changes the kernel does not announce.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Finds out whether other mounts lie in this one or use its directories.
+/// Detects submounts of this mount and bind mounts of its directories.
 struct Below {
     mountpoint: PathBuf,
-    /// The kernel's mount table, which tells when it changes, and the result of the last check.
+    /// The open mount table, which can be polled for changes, and the result of the last check.
     known: Mutex<Option<(File, bool)>>,
-    /// Result of the last check of mounts that only other processes see.
+    /// Result of the last scan of other mount namespaces.
     is_used_elsewhere: Arc<AtomicBool>,
 }
 
@@ -57,12 +57,13 @@ impl Below {
         let is_used_elsewhere = Arc::default();
         let place = mountpoint.clone();
         let found = Arc::downgrade(&is_used_elsewhere);
-        // This takes a while with many containers, and requests must not wait for it.
+        // The scan is slow with many containers, so it must not run on the request path.
         let watching = std::thread::Builder::new()
             .name("mounts".into())
             .spawn(move || watch_others(&place, &found));
         if let Err(error) = watching {
-            tracing::warn!(%error, "mounts of containers inside this one are not noticed");
+            tracing::warn!(%error, "cannot start the mount namespace scan; submounts in containers will not be \
+             detected");
         }
         Self {
             mountpoint,
@@ -82,20 +83,20 @@ impl Below {
         {
             return *found;
         }
-        // Opened before it is read, so that a change in between is noticed the next time.
+        // Open before reading, so that a change in between is detected by the next poll.
         let read =
             File::open(mount_table::TABLE).and_then(|table| Ok((table, mount_table::read()?)));
         match read {
             Ok((table, mounts)) => {
                 let device = device_at(&mounts, &self.mountpoint);
                 let found = device.is_some_and(|device| {
-                    mount_table::is_built_on(&mounts, device, &self.mountpoint)
+                    mount_table::has_submounts(&mounts, device, &self.mountpoint)
                 });
                 *known = Some((table, found));
                 found
             }
             Err(error) => {
-                tracing::debug!(%error, "the table of mounts cannot be read");
+                tracing::debug!(%error, "cannot read the mount table");
                 false
             }
         }
@@ -109,15 +110,15 @@ fn device_at(mounts: &[Mount], mountpoint: &Path) -> Option<(u32, u32)> {
         .map(|mount| mount.device)
 }
 
-/// Checks the mounts that other processes see, until the result is no longer used.
+/// Scans other mount namespaces until `found` is dropped.
 fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
     while let Some(found) = found.upgrade() {
         let device = mount_table::read()
             .ok()
             .and_then(|mounts| device_at(&mounts, mountpoint));
         let depends = |device| {
-            mount_table::of_others()
-                .any(|mounts| mount_table::is_built_on(&mounts, device, mountpoint))
+            mount_table::read_other_namespaces()
+                .any(|mounts| mount_table::has_submounts(&mounts, device, mountpoint))
         };
         found.store(device.is_some_and(depends), Ordering::Relaxed);
         drop(found);
@@ -125,7 +126,7 @@ fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
     }
 }
 
-/// Whether the kernel can forget all names at once, judged by its version.
+/// Whether the kernel version supports `FUSE_NOTIFY_INC_EPOCH`.
 fn knows_epochs() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release
@@ -134,7 +135,7 @@ fn knows_epochs() -> bool {
     (numbers.next(), numbers.next()) >= (Some(6), Some(16))
 }
 
-/// Whether a mount was made or removed since the table was opened or last checked.
+/// Whether the mount table changed since it was opened or last polled.
 fn has_changed(table: &File) -> bool {
     let mut asked = libc::pollfd {
         fd: table.as_raw_fd(),
@@ -195,7 +196,7 @@ fn expire(parent: INodeNo, name: &[u8]) -> Vec<u8> {
 
 fn say(what: &str, ino: InodeId, outcome: io::Result<()>) {
     if let Err(error) = outcome {
-        tracing::debug!(ino = ino.0, %error, "the kernel keeps {what} until they expire");
+        tracing::debug!(ino = ino.0, %error, "cannot invalidate {what} in the kernel cache");
     }
 }
 
@@ -211,7 +212,7 @@ impl coherence::Kernel for Kernel {
     fn forget_bytes(&self, ino: InodeId, offset: u64) {
         let offset = i64::try_from(offset).expect("files are shorter than 2^63 bytes");
         say(
-            "the end of a file",
+            "file data",
             ino,
             self.notifier.inval_inode(self.number(ino), offset, 0),
         );
@@ -220,7 +221,7 @@ impl coherence::Kernel for Kernel {
     fn lengthen(&self, ino: InodeId, size: u64, last: u8) {
         // The kernel derives the size from the byte that it has to store.
         say(
-            "a size",
+            "the file size",
             ino,
             self.notifier.store(self.number(ino), size - 1, &[last]),
         );
@@ -229,7 +230,7 @@ impl coherence::Kernel for Kernel {
     fn forget_listing(&self, dir: InodeId) {
         // Drops all pages of the directory, which contain the listing.
         say(
-            "a listing",
+            "a directory listing",
             dir,
             self.notifier.inval_inode(self.number(dir), 0, 0),
         );
@@ -237,7 +238,7 @@ impl coherence::Kernel for Kernel {
 
     fn forget_entry(&self, parent: InodeId, name: &[u8]) {
         let written = (&self.device).write(&expire(self.number(parent), name));
-        // The kernel does not know most of the names.
+        // ENOENT is normal: most names are not cached.
         let is_unknown = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
         let outcome = written.map(drop).or_else(|error| {
             if is_unknown(&error) {
@@ -246,7 +247,7 @@ impl coherence::Kernel for Kernel {
                 Err(error)
             }
         });
-        say("a name", parent, outcome);
+        say("a dentry", parent, outcome);
     }
 
     fn is_built_on(&self) -> bool {
@@ -254,14 +255,15 @@ impl coherence::Kernel for Kernel {
     }
 
     fn forget_all_entries(&self) -> bool {
-        // The kernel would drop the names, and unmount what is mounted there. They expire within a minute.
+        // A new epoch would drop the dentries and detach submounts. They expire within a minute
+        // anyway.
         if self.below.look() {
             return knows_epochs();
         }
         let written = (&self.device).write(&notification(NOTIFY_INC_EPOCH, &[]));
         written
             .inspect_err(
-                |error| tracing::debug!(%error, "the kernel cannot forget all names at once"),
+                |error| tracing::debug!(%error, "cannot invalidate all dentries"),
             )
             .is_ok()
     }

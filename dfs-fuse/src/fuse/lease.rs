@@ -1,12 +1,12 @@
-//! Keeps the lease for the kernel's caches: asks the cluster for changes made by others, and makes the kernel drop what
-//! has changed.
+//! Renews the cache lease: long-polls the leader's change feed and invalidates the kernel's caches
+//! accordingly.
 
 use std::{
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use dfs_client::{Changes, Dfs, WatchCursor};
+use dfs_client::{ChangeSet, Client, WatchCursor};
 use dfs_common::InodeId;
 use tokio::{
     task::JoinHandle,
@@ -15,15 +15,15 @@ use tokio::{
 
 use crate::fs::Fs;
 
-/// Longest time that one request waits for a change. Several requests fit into the duration of a lease.
+/// Maximum duration of one long poll. Several polls fit into one lease.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// Number of requests that fit into the bound, if it is short.
+/// Number of polls per lease, if the lease is short.
 const WAITS_PER_BOUND: u32 = 4;
-/// Pause after a request that failed.
+/// Delay after a failed poll.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Keeps the lease of `fs` until `fs` is dropped.
-pub(crate) async fn keep(fs: Weak<Fs<Dfs>>, dfs: Dfs) {
+/// Renews the cache lease of `fs` until `fs` is dropped.
+pub(crate) async fn keep(fs: Weak<Fs<Client>>, dfs: Client) {
     let mut cursor = WatchCursor::default();
     let mut forgetting = None;
     let mut is_urgent = false;
@@ -41,7 +41,7 @@ pub(crate) async fn keep(fs: Weak<Fs<Dfs>>, dfs: Dfs) {
         } else {
             WAIT_MAX.min(bound / WAITS_PER_BOUND)
         };
-        // The time limit also covers the search for a session.
+        // The timeout also covers opening a session.
         let answer = tokio::select! {
             () = fs.coherence().urged(), if !is_urgent => {
                 is_urgent = true;
@@ -53,41 +53,41 @@ pub(crate) async fn keep(fs: Weak<Fs<Dfs>>, dfs: Dfs) {
         match answer {
             Ok(Ok(changes)) => {
                 if !own && fs.coherence().is_in_doubt() {
-                    // The doubt arose during the request, so the answer does not contain the changes made through this
-                    // mount.
+                    // An operation with an unknown outcome ended during the poll, so the response
+                    // lacks this mount's own changes.
                     fs.doubt();
                 }
                 take(&fs, changes, until, &mut forgetting).await;
             }
             Ok(Err(error)) if Instant::now() >= until => lose(&fs, &error.to_string()),
-            Err(_) => lose(&fs, "no metadata leader answered in time"),
+            Err(_) => lose(&fs, "no metadata leader responded in time"),
             Ok(Err(error)) => {
-                tracing::debug!(%error, "the cluster does not say what others change");
+                tracing::debug!(%error, "cannot poll the change feed");
                 sleep(RETRY_PAUSE.min(until.saturating_duration_since(Instant::now()))).await;
             }
         }
     }
 }
 
-fn lose(fs: &Fs<Dfs>, why: &str) {
+fn lose(fs: &Fs<Client>, why: &str) {
     if fs.lose_lease() {
         tracing::info!(
             why,
-            "other clients may have changed what the kernel has cached: it asks for everything again"
+            "cache lease lost; invalidated the kernel's caches"
         );
     }
 }
 
 async fn take(
-    fs: &Arc<Fs<Dfs>>,
-    changes: Changes,
+    fs: &Arc<Fs<Client>>,
+    changes: ChangeSet,
     until: Instant,
     forgetting: &mut Option<JoinHandle<()>>,
 ) {
     if changes.is_reset {
         lose(
             fs,
-            "the metadata leader does not know any more what changed",
+            "the metadata leader reset the change feed",
         );
     }
     fs.coherence().attrs_changed(&changes.inodes);
@@ -104,27 +104,27 @@ async fn take(
     if !entries.is_empty() && !forget(fs, entries, until, forgetting).await {
         lose(
             fs,
-            "a directory is busy, so the kernel cannot forget single names",
+            "dentry invalidation is blocked by a busy directory",
         );
     }
     if let Some(as_of) = changes.as_of
         && fs.coherence().renew(as_of)
     {
         tracing::info!(
-            "the cluster now reports what other clients change: the kernel may cache names and attributes"
+            "cache lease acquired"
         );
     }
 }
 
-/// Makes the kernel drop names. A separate thread does it, because it waits for operations in the directories. Returns
-/// whether it was done before the end of the lease.
+/// Invalidates dentries on a blocking thread, because the kernel waits for operations in their
+/// directories. Returns whether this finished before the lease expired.
 async fn forget(
-    fs: &Arc<Fs<Dfs>>,
+    fs: &Arc<Fs<Client>>,
     entries: Vec<(InodeId, Vec<u8>)>,
     until: Instant,
     forgetting: &mut Option<JoinHandle<()>>,
 ) -> bool {
-    // The previous call still waits, and another one would wait too.
+    // The previous invalidation is still blocked, so this one would block too.
     if forgetting.as_ref().is_some_and(|task| !task.is_finished()) {
         return false;
     }

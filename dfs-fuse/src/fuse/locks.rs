@@ -9,7 +9,7 @@ use std::{
 };
 
 use dfs_client::LockRequest;
-use dfs_common::lock::{Class, Kind};
+use dfs_common::lock::{LockClass, LockMode};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
 
 use super::{answer::Adapter, flights::Asked, operation::Operation};
@@ -20,8 +20,8 @@ use crate::fs::{
     error::Error,
 };
 
-/// How often to check whether a thread has gone to sleep in its system call. That takes microseconds, unless the
-/// machine is very busy.
+/// Interval between checks whether the caller is blocked in its system call. That takes
+/// microseconds unless the machine is overloaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A range of bytes and the requested lock, as in fcntl(2). flock(2) sends a range that covers all bytes.
@@ -36,11 +36,11 @@ pub(super) struct Range {
 }
 
 impl Range {
-    pub(super) fn request(self, class: Class, owner: LockOwner) -> LockRequest {
+    pub(super) fn request(self, class: LockClass, owner: LockOwner) -> LockRequest {
         let kind = if self.typ == libc::F_WRLCK {
-            Kind::Exclusive
+            LockMode::Exclusive
         } else {
-            Kind::Shared
+            LockMode::Shared
         };
         LockRequest {
             class,
@@ -52,34 +52,34 @@ impl Range {
         }
     }
 
-    /// The most likely system call for such a range.
-    fn likely_class(self) -> Class {
+    /// Guesses the lock class from the range.
+    fn likely_class(self) -> LockClass {
         if self.start == 0 && self.end == i64::MAX as u64 {
-            Class::Whole
+            LockClass::Flock
         } else {
-            Class::Record
+            LockClass::Record
         }
     }
 }
 
 /// Encodes the kind of a lock for fcntl(2).
-pub(super) fn typ(kind: Kind) -> i32 {
+pub(super) fn typ(kind: LockMode) -> i32 {
     match kind {
-        Kind::Shared => libc::F_RDLCK,
-        Kind::Exclusive => libc::F_WRLCK,
+        LockMode::Shared => libc::F_RDLCK,
+        LockMode::Exclusive => libc::F_WRLCK,
     }
 }
 
-/// Finds out whether a request comes from flock(2) or fcntl(2).
+/// Determines whether a request comes from flock(2) or fcntl(2).
 ///
 /// # Errors
-/// ETIMEDOUT if the program was already told that the operation failed.
-async fn class_of(pid: u32, range: Range) -> Result<Class, Error> {
+/// ETIMEDOUT if the request was cancelled.
+async fn class_of(pid: u32, range: Range) -> Result<LockClass, Error> {
     loop {
         match caller::locking_call(pid) {
             Call::Locks(class) => return Ok(class),
             Call::Unknown => return Ok(range.likely_class()),
-            // It is about to sleep, because it waits for this answer.
+            // The caller is about to block, because it waits for this reply.
             Call::Running => {}
         }
         cancellation::check()?;
@@ -87,7 +87,7 @@ async fn class_of(pid: u32, range: Range) -> Result<Class, Error> {
     }
 }
 
-/// The process that has sent a request.
+/// The process that sent a request.
 pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> Process {
     Process {
         owner: owner.map(|owner| owner.0),
@@ -107,10 +107,11 @@ impl Adapter {
         let fs = Arc::clone(&self.fs);
         if range.typ == libc::F_UNLCK {
             let work = async move {
-                // Published before the unlock: whoever gets the lock next must find what was written under it.
+                // Commit before unlocking, so that the next lock holder sees the data.
                 let published = fs.publish_locked(fh.0).await;
-                // The kernel uses different owners for the two classes, so one of the calls finds nothing.
-                for class in [Class::Record, Class::Whole] {
+                // The kernel uses different owners for the two classes, so one of the calls is a
+                // no-op.
+                for class in [LockClass::Record, LockClass::Flock] {
                     fs.unlock(fs.inode(ino.0), range.request(class, owner))
                         .await;
                 }
@@ -178,7 +179,7 @@ mod tests {
             }
             file.lock()
         });
-        let link = told.recv().expect("it runs").expect("its number");
+        let link = told.recv().expect("the thread runs").expect("thread id");
         let pid = link
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok())
@@ -192,13 +193,13 @@ mod tests {
         };
         timeout(POLL_INTERVAL * 200, class_of(pid, range))
             .await
-            .expect_err("nobody can tell yet");
+            .expect_err("the caller is not blocked yet");
         let answered = Arc::new(AtomicBool::new(true));
         cancellation::scope(answered, class_of(pid, range))
             .await
-            .expect_err("nobody waits");
+            .expect_err("the request was cancelled");
         is_busy.store(false, Ordering::Relaxed);
-        assert_eq!(class_of(pid, range).await.expect("it sleeps"), Class::Whole);
+        assert_eq!(class_of(pid, range).await.expect("the caller blocks"), LockClass::Flock);
         held.as_file().unlock().expect("unlock");
         caller.join().expect("no panic").expect("locked");
     }

@@ -1,7 +1,8 @@
-//! The operations of FUSE, and how each of them may be treated.
+//! FUSE operations and the properties that determine their timeout, retry and cancellation
+//! behaviour.
 
-/// An operation as the adapter distinguishes them. Most are requests of the FUSE protocol; writes and locks are split
-/// up further, because their kinds are treated differently.
+/// A FUSE operation. Writes and locks are subdivided, because their variants have different
+/// properties.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
     Lookup,
@@ -20,7 +21,7 @@ pub(super) enum Operation {
     Read,
     /// A write at a given offset.
     Write,
-    /// A write at the end of the file, wherever the end is by then.
+    /// A write at the current end of the file.
     Append,
     Flush,
     Fsync,
@@ -28,7 +29,7 @@ pub(super) enum Operation {
     Getlk,
     /// Takes a lock if it is free.
     Setlk,
-    /// Waits for a lock. Has no deadline, and any signal ends it.
+    /// Waits for a lock. Has no deadline; any signal interrupts it.
     SetlkWait,
     Unlock,
     Readdir,
@@ -44,18 +45,18 @@ pub(super) enum Operation {
     CopyFileRange,
 }
 
-/// A property that makes an operation differ from a plain question to the cluster.
+/// A property that distinguishes an operation from a read-only metadata RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Property {
     /// Changes names or attributes that the kernel caches.
     ChangesNames,
-    /// Changes the count of open handles or of locks.
+    /// Acquires or releases handles or locks.
     CountsHandles,
-    /// Has another outcome, or another effect, when it is done a second time.
+    /// Must not be executed twice.
     OnlyOnce,
-    /// May have to store or fetch chunks.
+    /// May upload or download chunks.
     MovesChunks,
-    /// Its work owns the reply, and changes nothing.
+    /// Read-only, and its future owns the reply.
     OwnsReply,
 }
 
@@ -111,29 +112,28 @@ impl Operation {
         self.describe().0
     }
 
-    /// Whether names or attributes in the kernel's caches may be wrong if it is not known whether the operation took
-    /// effect.
+    /// Whether cached names or attributes may be stale if the outcome of the operation is unknown.
     pub(super) fn changes_names(self) -> bool {
         self.has(Property::ChangesNames)
     }
 
-    /// Whether its work must run to its end even if nobody waits for it any more, since it counts open handles or
-    /// locks.
+    /// Whether the operation must run to completion after cancellation, because it acquires or
+    /// releases handles or locks.
     pub(super) fn counts_handles(self) -> bool {
         self.has(Property::CountsHandles)
     }
 
-    /// Whether doing it twice is as good as doing it once.
+    /// Whether the operation can safely be executed twice.
     pub(super) fn can_be_repeated(self) -> bool {
         !self.has(Property::OnlyOnce)
     }
 
-    /// Whether it may have to store or fetch chunks, which takes longer than one call to the cluster.
+    /// Whether the operation may transfer chunks, which takes longer than one RPC.
     pub(super) fn moves_chunks(self) -> bool {
         self.has(Property::MovesChunks)
     }
 
-    /// Whether its work continues in the background after the program got an early answer.
+    /// Whether the operation continues in the background after cancellation.
     pub(super) fn outlives_answer(self) -> bool {
         !self.has(Property::OwnsReply)
     }

@@ -1,4 +1,4 @@
-//! The channel between the supervisor and the serving process: JSON messages with file descriptors.
+//! The channel between the supervisor and the FUSE server: JSON messages with file descriptors.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -15,36 +15,37 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Largest message, bytes. A handover takes a few hundred.
+/// Maximum message size, bytes. A takeover command takes a few hundred.
 const MESSAGE_MAX: usize = 16 << 10;
-/// Most descriptors in one message.
+/// Maximum number of descriptors per message.
 const DESCRIPTORS_MAX: usize = 8;
 
-/// Version of the handover format, which consists of [`Facts`], the messages and the records of the ledger.
+/// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
 pub(crate) const FORMAT: u32 = 3;
 
-/// Everything another process needs to serve the mount, except the descriptors.
+/// Everything that a new server needs to take over the mount, except the descriptors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Facts {
-    /// [`FORMAT`] of the program that mounted.
+    /// [`FORMAT`] of the binary that created the mount.
     pub(crate) format: u32,
-    /// The FUSE_INIT request of the kernel, and the answer to it.
+    /// The kernel's FUSE_INIT request and the reply to it.
     pub(crate) init: Vec<u8>,
     pub(crate) answer: Vec<u8>,
-    /// The cluster's inode that is the root of the mount.
+    /// The root inode of the mount.
     pub(crate) root: u64,
     /// Device number of the mount.
     pub(crate) device: u64,
-    /// Number of processes that have served the mount.
+    /// Number of servers that have been started for the mount.
     pub(crate) lives: u64,
-    /// Whether the last process ended in good order, with no operation in progress and nothing unpublished.
+    /// Whether the last server shut down cleanly, with no request in progress and no uncommitted
+    /// data.
     pub(crate) is_orderly: bool,
-    /// Why the last upgrade failed, if the old program had to continue.
+    /// Why the last upgrade was rolled back, if it was.
     #[serde(default)]
     pub(crate) refusal: Option<String>,
 }
 
-/// A mount that another process can take over.
+/// The state that a new server needs to take over a mount.
 #[derive(Debug)]
 pub(crate) struct Handover {
     pub(crate) facts: Facts,
@@ -63,7 +64,7 @@ impl Handover {
             }),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a handover without its descriptors",
+                "the takeover message lacks its file descriptors",
             )),
         }
     }
@@ -77,29 +78,29 @@ impl Handover {
     }
 }
 
-/// Orders of the supervisor to the process that it has started.
+/// The supervisor's command to a new server.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// Make a new mount and serve it.
+    /// Create a new mount and serve it.
     Mount,
-    /// Serve an existing mount. Its descriptors come with this message.
+    /// Serve an existing mount, whose descriptors accompany the message.
     TakeOver(Facts),
 }
 
-/// Reports of the serving process to the supervisor.
+/// Events that the server reports to the supervisor.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// The mount exists. The message contains what another process needs to take it over.
+    /// The mount was created. Carries what another server needs to take it over.
     Mounted(Facts),
-    /// The process is about to read requests of a mount that it has taken over.
+    /// The server is about to read requests of a mount that it has taken over.
     Serving,
-    /// The mount answers requests.
+    /// The mount is serving requests.
     Ready,
-    /// The process failed, with this error.
+    /// The server failed with this error.
     Failed(String),
     /// The mount was unmounted.
     Ended,
-    /// The process has ended in good order, and the program at this path is to take over.
+    /// The server shut down cleanly for an upgrade to the binary at this path.
     Next(std::path::PathBuf),
 }
 
@@ -114,7 +115,7 @@ impl Channel {
         Ok((Self(ours), Self(theirs)))
     }
 
-    /// The end that this process got from the supervisor.
+    /// Wraps the end inherited from the supervisor.
     pub(crate) fn inherited(descriptor: OwnedFd) -> Self {
         Self(descriptor)
     }
@@ -123,7 +124,7 @@ impl Channel {
         self.0
     }
 
-    /// Ends the channel for the receiver, after it has received all messages sent so far.
+    /// Shuts down the receiving side. Messages already sent can still be received.
     pub(crate) fn hang_up(&self) -> io::Result<()> {
         Ok(rustix::net::shutdown(&self.0, rustix::net::Shutdown::Read)?)
     }
@@ -137,7 +138,7 @@ impl Channel {
         if text.len() > MESSAGE_MAX || descriptors.len() > DESCRIPTORS_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "a message between the processes is too long",
+                "supervisor message too large",
             ));
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -159,7 +160,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Receives a message with its descriptors; `None` if the other process has ended.
+    /// Receives a message with its descriptors; `None` if the peer has exited.
     pub(crate) fn receive<M: DeserializeOwned>(&self) -> io::Result<Option<(M, Vec<OwnedFd>)>> {
         let mut text = vec![0; MESSAGE_MAX];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -172,8 +173,8 @@ impl Channel {
                 &mut control,
                 flags,
             ) {
-                // A process that ends without having read everything resets the connection. The kernel tells this once,
-                // and before the last messages of that process.
+                // A peer that exits with unread messages resets the connection. The kernel reports
+                // this once, before the peer's last messages.
                 Err(Errno::INTR | Errno::CONNRESET) => {}
                 outcome => break outcome?,
             }
@@ -261,12 +262,12 @@ mod tests {
                 ours.receive::<Word>().expect("received"),
                 Some((Word::Ready, _))
             ),
-            "what was sent before"
+            "earlier messages are delivered"
         );
-        assert!(ours.receive::<Word>().expect("an end").is_none());
+        assert!(ours.receive::<Word>().expect("end of stream").is_none());
         drop(ours);
-        assert!(theirs.receive::<Order>().expect("an end").is_none());
-        assert!(theirs.send(&Word::Ready, &[]).is_err(), "nobody is there");
+        assert!(theirs.receive::<Order>().expect("end of stream").is_none());
+        assert!(theirs.send(&Word::Ready, &[]).is_err(), "the peer is closed");
     }
 
     #[test]
@@ -280,7 +281,7 @@ mod tests {
             matches!(&told, Some((Word::Failed(why), _)) if why == "bad"),
             "{told:?}"
         );
-        assert!(ours.receive::<Word>().expect("an end").is_none());
+        assert!(ours.receive::<Word>().expect("end of stream").is_none());
     }
 
     #[test]

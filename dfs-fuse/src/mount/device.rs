@@ -1,5 +1,6 @@
-//! Calls mount(2) and umount2(2) for FUSE. fuser could do this too, but it gives up if `/dev/fuse` is not accessible to
-//! users although fusermount3 could help, cannot set the file system type, and cannot unmount a busy mount.
+//! Calls mount(2) and umount2(2) for FUSE. fuser's own mounting is not used: it fails when
+//! `/dev/fuse` is inaccessible even though fusermount3 would work, cannot set the file system type,
+//! and cannot unmount a busy mount.
 
 use std::{
     ffi::CString,
@@ -22,12 +23,12 @@ const DEVICE: &str = "/dev/fuse";
 /// From `linux/mount.h`; since Linux 5.10.
 const MS_NOSYMFOLLOW: libc::c_ulong = 256;
 
-/// A mount to make.
+/// Parameters of mount(2).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Request {
     /// Absolute path of the directory.
     pub(crate) mountpoint: PathBuf,
-    /// Text in the first column of mount(8).
+    /// The source shown in the mount table.
     pub(crate) source: String,
     pub(crate) read_only: bool,
     pub(crate) allow_other: bool,
@@ -48,10 +49,11 @@ pub(super) fn open() -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(DEVICE)
 }
 
-/// Mounts, and returns the descriptor of `/dev/fuse`. Uses mount(2) if that is permitted, otherwise fusermount3.
+/// Mounts, and returns the `/dev/fuse` descriptor. Uses mount(2) if permitted, otherwise
+/// fusermount3.
 ///
 /// # Errors
-/// The message tells what to do about it.
+/// Mounting fails; the message suggests a remedy.
 pub(crate) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
     match open() {
         Ok(device) => match mount(request, &device) {
@@ -119,7 +121,7 @@ fn mount(request: &Request, device: &File) -> io::Result<()> {
 /// mount(2) fails.
 pub(crate) fn change_flags(request: &Request) -> anyhow::Result<()> {
     let target =
-        CString::new(request.mountpoint.as_os_str().as_bytes()).context("a path without NUL")?;
+        CString::new(request.mountpoint.as_os_str().as_bytes()).context("the mount point contains a NUL byte")?;
     let flags = flags(request) | libc::MS_REMOUNT;
     // SAFETY: the pointers are null, which means none, or to a NUL-terminated string that lives across the call.
     let outcome = unsafe {
@@ -135,7 +137,7 @@ pub(crate) fn change_flags(request: &Request) -> anyhow::Result<()> {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    let hint = if is_root() { "" } else { " (only root may)" };
+    let hint = if is_root() { "" } else { " (requires root)" };
     Err(anyhow!(error).context(format!(
         "cannot change the flags of {}{hint}",
         request.mountpoint.display()
@@ -157,14 +159,14 @@ fn flags(request: &Request) -> libc::c_ulong {
     .fold(0, |all, flag| all | flag)
 }
 
-/// Unmounts; if the mount is busy, it disappears when the last program closes its files. If no process serves it any
-/// more, programs that wait for an answer get an error.
+/// Unmounts, lazily if the mount is busy. If no server is running, pending requests fail.
 ///
 /// # Errors
 /// Both umount2(2) and fusermount3 fail.
 pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
-    // Threads of a dead process that hang in the kernel keep the connection, and the programs would wait for ever. Only
-    // root may force it. Even if the mount is busy, the connection has ended then.
+    // Threads of a dead server that are stuck in the kernel keep the connection open, so
+    // applications would wait forever. MNT_FORCE (root only) aborts the connection even if the
+    // mount is busy.
     let is_forced = !is_served && unmount(mountpoint, libc::MNT_FORCE).is_ok();
     let outcome = match if is_forced {
         Ok(())
@@ -173,7 +175,7 @@ pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
     } {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
             tracing::info!(
-                "the mount is in use: it is hidden from new users now, and ends when the others are done"
+                "the mount is busy; unmounting lazily"
             );
             unmount(mountpoint, libc::MNT_DETACH)
         }
@@ -181,7 +183,7 @@ pub(crate) fn detach(mountpoint: &Path, is_served: bool) -> anyhow::Result<()> {
     };
     match outcome {
         Ok(()) => Ok(()),
-        // Somebody else has unmounted it in the meantime.
+        // Already unmounted.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::detach(mountpoint),
         Err(error) => {
@@ -203,13 +205,13 @@ fn unmount(mountpoint: &Path, flags: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// The options in the format of fusermount3.
+/// Formats the mount options for fusermount3.
 pub(super) fn option_text(request: &Request) -> anyhow::Result<String> {
     if request.source.contains(['\\', '\n', '"']) {
-        bail!("the cluster's address contains characters that a mount table cannot hold");
+        bail!("the cluster address contains characters that are not allowed in the mount table");
     }
     if request.flags.no_symfollow {
-        bail!("only root can mount with nosymfollow: leave it out");
+        bail!("only root can mount with nosymfollow; remove the option");
     }
     // Commas separate options, so a comma in a value must be escaped.
     let mut options = vec![

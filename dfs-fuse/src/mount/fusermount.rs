@@ -1,9 +1,9 @@
-//! Mounts for ordinary users through fusermount3, which has the permission to mount and sends back the descriptor of
-//! the device.
+//! Unprivileged mounting through the set-user-ID helper fusermount3, which returns the device
+//! descriptor.
 //!
-//! Protocol (libfuse, `util/fusermount.c`): the environment variable `_FUSE_COMMFD` contains the number of a socket.
-//! After success the program sends one byte over it, with the descriptor as ancillary data. After a failure it closes
-//! the socket and writes the reason to stderr.
+//! Protocol (libfuse, `util/fusermount.c`): the environment variable `_FUSE_COMMFD` names a socket
+//! descriptor. On success the helper sends one byte over it, with the descriptor as ancillary data.
+//! On failure it closes the socket and writes the error to stderr.
 
 use std::{
     io, mem,
@@ -34,7 +34,7 @@ fn missing() -> anyhow::Error {
 pub(super) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
     let options = option_text(request)?;
     for program in PROGRAMS {
-        let (ours, theirs) = UnixStream::pair().context("cannot make a socket for fusermount3")?;
+        let (ours, theirs) = UnixStream::pair().context("cannot create a socket for fusermount3")?;
         let number = theirs.as_raw_fd();
         let mut command = Command::new(program);
         command
@@ -61,7 +61,7 @@ pub(super) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
         return match device {
             Ok(Some(device)) => Ok(device),
             Ok(None) => Err(refused(program, &String::from_utf8_lossy(&output.stderr))),
-            Err(error) => Err(error).with_context(|| format!("{program} answered nonsense")),
+            Err(error) => Err(error).with_context(|| format!("cannot receive the device descriptor from {program}")),
         };
     }
     Err(missing())
@@ -71,7 +71,7 @@ fn refused(program: &str, words: &str) -> anyhow::Error {
     let words = words.trim();
     if words.contains("user_allow_other") {
         return anyhow!(
-            "{words}: add the line user_allow_other to /etc/fuse.conf, or leave out allow_other"
+            "{words}: add the line user_allow_other to /etc/fuse.conf, or remove allow_other"
         );
     }
     if words.contains("Operation not permitted") {
@@ -85,14 +85,14 @@ fn refused(program: &str, words: &str) -> anyhow::Error {
     anyhow!(
         "{}",
         if words.is_empty() {
-            format!("{program} failed without a reason")
+            format!("{program} failed without an error message")
         } else {
             words.to_owned()
         }
     )
 }
 
-/// Unmounts; if the mount is busy, it disappears when the last program closes its files.
+/// Unmounts, lazily if the mount is busy.
 ///
 /// # Errors
 /// fusermount3 is not installed or fails.
@@ -139,7 +139,7 @@ fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
         iov_base: (&raw mut byte).cast(),
         iov_len: 1,
     };
-    // Room for one descriptor, aligned as a control message header must be.
+    // Space for one descriptor, aligned for a control message header.
     let mut control = [0u64; 4];
     // SAFETY: a msghdr of zeros is valid: no name, no data, no control messages.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
@@ -169,14 +169,15 @@ fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
         Some(header)
             if header.cmsg_level == libc::SOL_SOCKET && header.cmsg_type == libc::SCM_RIGHTS =>
         {
-            // SAFETY: a SCM_RIGHTS message holds at least one descriptor, which is ours now and nobody else's.
+            // SAFETY: a SCM_RIGHTS message holds at least one descriptor, which this process now
+            // owns.
             let descriptor = unsafe { libc::CMSG_DATA(header).cast::<RawFd>().read_unaligned() };
             // SAFETY: as above.
             Ok(Some(unsafe { OwnedFd::from_raw_fd(descriptor) }))
         }
         Some(_) | None => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "no descriptor came with the answer",
+            "the message contains no descriptor",
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! The mount that this process serves, whether it was made here or taken over.
+//! Starts the FUSE server on a new mount, or on one taken over from a previous server.
 
 use std::{
     os::fd::{AsFd as _, OwnedFd},
@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use dfs_client::Dfs;
+use dfs_client::Client;
 use dfs_common::{
     InodeId,
-    ledger::{Entry, Ledger},
+    record_file::{RecordGuard, RecordFile},
 };
 use tokio::{sync::oneshot, task::spawn_blocking};
 
@@ -30,36 +30,36 @@ use crate::{
     status::{Facts, Socket},
 };
 
-/// Threads that read requests. With two, a reader and a writer do not wait for each other's copies; more gained
-/// nothing.
+/// Number of threads that read requests. With two, a reader and a writer do not wait for each
+/// other's memory copies; more gained nothing.
 const REQUEST_THREADS: usize = 2;
-/// Handle numbers reserved for each process: more than it can use in its lifetime.
+/// Handle numbers reserved for each server process; more than it can ever use.
 const HANDLES_PER_PROCESS: u64 = 1 << 40;
 
 /// Receives the result of all sessions when the mount ends.
 type Ended = oneshot::Receiver<std::io::Result<()>>;
 
-/// What is needed to serve a mount.
+/// Everything needed to start serving a mount.
 pub(super) struct Served<'a> {
     pub(super) args: &'a Args,
     pub(super) mountpoint: &'a Path,
-    pub(super) dfs: &'a Dfs,
+    pub(super) dfs: &'a Client,
     pub(super) counters: Arc<Counters>,
     pub(super) supervisor: Option<&'a Arc<Channel>>,
 }
 
-/// A mount in service.
+/// A mount that is being served.
 pub(super) struct Serving {
     pub(super) ended: Ended,
     /// Device number of the mount.
     pub(super) device: u64,
-    /// The gate that its operations pass.
+    /// The gate that all requests pass.
     pub(super) gate: Arc<Gate>,
-    pub(super) fs: Arc<Fs<Dfs>>,
+    pub(super) fs: Arc<Fs<Client>>,
     _socket: Option<Socket>,
 }
 
-/// The descriptors of `/dev/fuse`, and a session of fuser on each of them.
+/// The `/dev/fuse` descriptors, each with its fuser session.
 struct Connected {
     devices: Vec<OwnedFd>,
     sessions: Vec<fuser::Session<Adapter>>,
@@ -67,11 +67,11 @@ struct Connected {
 }
 
 impl Served<'_> {
-    /// Makes a new mount and serves it.
+    /// Creates a new mount and starts serving it.
     ///
     /// # Errors
-    /// The directory does not exist in the cluster, the cluster does not answer, or the mount cannot be made.
-    pub(super) async fn attach(&self, ledger: Option<Arc<Ledger>>) -> anyhow::Result<Serving> {
+    /// The directory does not exist in the cluster, the cluster is unreachable, or mounting fails.
+    pub(super) async fn attach(&self, ledger: Option<Arc<RecordFile>>) -> anyhow::Result<Serving> {
         let root = find_root(self.dfs, &self.args.subtree).await?;
         let fs = self.file_system(root, ledger.clone());
         fs.prepare_df().await;
@@ -82,11 +82,11 @@ impl Served<'_> {
         let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
             let first = device::attach(&request)?;
             let init =
-                sessions::read_init(&first).context("the kernel says nothing about the mount")?;
+                sessions::read_init(&first).context("cannot read FUSE_INIT")?;
             let mut devices = vec![first];
             while devices.len() < REQUEST_THREADS {
                 devices.push(
-                    sessions::another(&devices[0]).context("no second descriptor of the device")?,
+                    sessions::another(&devices[0]).context("cannot clone the FUSE device")?,
                 );
             }
             let connected = connect(&adapter, devices, &init)?;
@@ -94,7 +94,7 @@ impl Served<'_> {
             Ok((connected, init))
         })
         .await
-        .context("the mounting thread panicked")??;
+        .context("the mount thread panicked")??;
         let Connected {
             devices,
             sessions,
@@ -127,10 +127,10 @@ impl Served<'_> {
                     .collect();
                 supervisor
                     .send(&Word::Mounted(mounted), &descriptors)
-                    .context("the supervisor is gone")?;
+                    .context("the supervisor has exited")?;
             } else {
                 tracing::info!(
-                    "before Linux 6.9, a mount cannot continue after its process has died"
+                    "mount takeover is disabled: it requires Linux 6.9"
                 );
                 facts.supervisor = None;
             }
@@ -144,15 +144,15 @@ impl Served<'_> {
         })
     }
 
-    /// Takes over the mount of a previous process, with its handles and locks.
+    /// Takes over the mount of a previous server, with its handles and locks.
     ///
     /// # Errors
-    /// The mount was made by an incompatible version of this program.
+    /// The mount was created by an incompatible version of `mount.dfs`.
     pub(super) async fn take_over(
         &self,
         left: Handover,
-        ledger: Option<Arc<Ledger>>,
-        records: Vec<(HandoverRecord, Entry)>,
+        ledger: Option<Arc<RecordFile>>,
+        records: Vec<(HandoverRecord, RecordGuard)>,
         locks: &[Owner],
     ) -> anyhow::Result<Serving> {
         let Handover {
@@ -162,7 +162,8 @@ impl Served<'_> {
         } = left;
         ensure!(
             mounted.format == FORMAT,
-            "this version of mount.dfs cannot take over from the one that mounted (format {}): unmount, and mount again",
+            "this version of mount.dfs cannot take over a mount with takeover format {}: \
+             unmount, and mount again",
             mounted.format
         );
         let fs = self.file_system(InodeId(mounted.root), ledger.clone());
@@ -174,9 +175,9 @@ impl Served<'_> {
         facts.refusal.clone_from(&mounted.refusal);
         let connected = connect(&adapter, devices, &mounted.init)?;
         sessions::check_answer(&mounted.answer, &connected.answer)?;
-        // Called before any request is read, because the kernel would send that one twice.
-        sessions::resend(&connected.devices[0]).context("the kernel does not ask again")?;
-        // From here on nothing can fail, so the ledger now belongs to this process.
+        // Must precede the first read, or the kernel would send that request twice.
+        sessions::resend(&connected.devices[0]).context("cannot make the kernel resend pending requests")?;
+        // Nothing can fail from here on, so this server now owns the checkpoint.
         if let Some(ledger) = &ledger {
             ledger.take_over();
         }
@@ -186,22 +187,22 @@ impl Served<'_> {
             mounted.lives * HANDLES_PER_PROCESS,
             mounted.is_orderly,
         );
-        self.dfs.finish_giving_up();
+        self.dfs.resume_unlocks();
         for (name_lock, request) in left_name_locks(locks) {
-            // Programs are waiting, and the cluster may be unreachable.
-            self.dfs.give_up_lock_later(name_lock, request).await;
+            // Do not wait: applications are blocked, and the cluster may be unreachable.
+            self.dfs.unlock_in_background(name_lock, request).await;
         }
         if let Some(supervisor) = self.supervisor {
             supervisor
                 .send(&Word::Serving, &[])
-                .context("the supervisor is gone")?;
+                .context("the supervisor has exited")?;
         }
         let ended = self.serve(&fs, &connected.devices, connected.sessions)?;
         let inherited = Arc::clone(&fs);
         spawn_blocking(move || inherited.take_over_kernel())
             .await
-            .context("the thread that tells the kernel panicked")?;
-        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.lives + 1, "took the mount over");
+            .context("the cache invalidation thread panicked")?;
+        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.lives + 1, "took over the mount");
         let device = mounted.device;
         let gate = adapter.gate();
         let socket = open_socket(self.args, device, &connected.devices[0], facts);
@@ -214,7 +215,7 @@ impl Served<'_> {
         })
     }
 
-    fn file_system(&self, root: InodeId, ledger: Option<Arc<Ledger>>) -> Arc<Fs<Dfs>> {
+    fn file_system(&self, root: InodeId, ledger: Option<Arc<RecordFile>>) -> Arc<Fs<Client>> {
         let options = fs::Options {
             root,
             write_once: self.args.write_once,
@@ -224,7 +225,7 @@ impl Served<'_> {
         Arc::new(Fs::new(self.dfs.clone(), options, HandoverLog::new(ledger)))
     }
 
-    fn adapter(&self, fs: &Arc<Fs<Dfs>>) -> Adapter {
+    fn adapter(&self, fs: &Arc<Fs<Client>>) -> Adapter {
         let runtime = tokio::runtime::Handle::current();
         let mut adapter = Adapter::new(
             Arc::clone(fs),
@@ -236,7 +237,7 @@ impl Served<'_> {
         adapter
     }
 
-    fn facts(&self, fs: &Arc<Fs<Dfs>>, adapter: &Adapter, predecessors: u64) -> Facts {
+    fn facts(&self, fs: &Arc<Fs<Client>>, adapter: &Adapter, predecessors: u64) -> Facts {
         Facts {
             dfs: self.dfs.clone(),
             fs: Arc::clone(fs),
@@ -252,16 +253,16 @@ impl Served<'_> {
         }
     }
 
-    /// Starts to read requests.
+    /// Starts the request threads and background tasks.
     fn serve(
         &self,
-        fs: &Arc<Fs<Dfs>>,
+        fs: &Arc<Fs<Client>>,
         devices: &[OwnedFd],
         sessions: Vec<fuser::Session<Adapter>>,
     ) -> anyhow::Result<Ended> {
         let for_notes = devices[0]
             .try_clone()
-            .context("cannot keep a second descriptor of the device")?;
+            .context("cannot duplicate the FUSE device descriptor")?;
         let root = fs.inode(InodeId::ROOT.0);
         let mountpoint = self.mountpoint.to_owned();
         fs.coherence().connect(Box::new(Kernel::new(
@@ -291,7 +292,7 @@ fn connect(adapter: &Adapter, devices: Vec<OwnedFd>, init: &[u8]) -> anyhow::Res
     for device in &devices {
         let device = device
             .try_clone()
-            .context("cannot keep a second descriptor of the device")?;
+            .context("cannot duplicate the FUSE device descriptor")?;
         let (session, said) = sessions::begin(adapter.clone(), device, init)?;
         sessions.push(session);
         answer = said;
@@ -312,7 +313,7 @@ fn run_all(sessions: Vec<fuser::Session<Adapter>>) -> std::io::Result<()> {
             .collect();
         let ended = all.into_iter().map(|one| {
             one.join()
-                .unwrap_or_else(|_| Err(std::io::Error::other("it panicked")))
+                .unwrap_or_else(|_| Err(std::io::Error::other("a request thread panicked")))
         });
         ended.collect::<Vec<_>>().into_iter().collect()
     })

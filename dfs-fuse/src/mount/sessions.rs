@@ -1,10 +1,10 @@
-//! Sessions of fuser, for a new mount or one that was taken over.
+//! Starts fuser sessions on a new mount or on one that was taken over.
 //!
-//! Every thread that reads requests has its own descriptor and session. fuser starts a session by reading and answering
-//! FUSE_INIT, but the kernel sends this request only once per mount. So fuser starts on a socket, from which it reads a
-//! copy of the request and to which it writes its answer. Then the device takes the place of the socket. The first
-//! process passes the answer on to the kernel. Later processes must arrive at the same answer, because the kernel still
-//! relies on it.
+//! Each request thread has its own descriptor and session. fuser starts a session by reading and
+//! answering FUSE_INIT, but the kernel sends that request only once per mount. So each session
+//! starts on a socket, which replays the request and captures the reply, and the device then
+//! replaces the socket. The first server forwards the reply to the kernel. Later servers must
+//! produce the same reply, because the negotiated features remain in effect.
 
 use std::{
     fs::File,
@@ -47,7 +47,7 @@ pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Whether the kernel can send requests again that a dead process has read. Otherwise no process can take over.
+/// Whether the kernel can resend requests that a dead server had read. Takeover requires this.
 pub(super) fn can_resend(init: &[u8]) -> bool {
     let word = |at: usize| {
         init.get(at..at + 4).map_or(0, |word| {
@@ -57,14 +57,15 @@ pub(super) fn can_resend(init: &[u8]) -> bool {
     word(INIT_OFFSET + 12) & INIT_EXT != 0 && word(INIT_OFFSET + 16) & HAS_RESEND != 0
 }
 
-/// Makes the kernel send all requests again that were read but not answered. To be called before any request is read.
+/// Makes the kernel resend all requests that were read but not answered. Call before reading any
+/// request.
 pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
     let mut device = File::from(device.try_clone()?);
     device.write_all(&crate::fuse::notification(NOTIFY_RESEND, &[]))
 }
 
-/// Opens another descriptor of a mount, with its own queue of requests in progress. If the device cannot be opened,
-/// duplicates the existing descriptor.
+/// Clones the device descriptor, with a separate queue of requests in progress. Falls back to
+/// dup(2) if the device cannot be opened.
 pub(super) fn another(device: &OwnedFd) -> io::Result<OwnedFd> {
     let Ok(another) = super::device::open() else {
         return device.try_clone();
@@ -77,48 +78,49 @@ pub(super) fn another(device: &OwnedFd) -> io::Result<OwnedFd> {
     }
 }
 
-/// Starts a session on `device` with the FUSE_INIT request `init`. Also returns the answer of fuser.
+/// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns fuser's
+/// reply.
 pub(super) fn begin(
     adapter: Adapter,
     device: OwnedFd,
     init: &[u8],
 ) -> anyhow::Result<(Session<Adapter>, Vec<u8>)> {
-    let (kernel, ours) = packets().context("cannot make sockets")?;
+    let (kernel, ours) = packets().context("cannot create a socket pair")?;
     let mut kernel = File::from(kernel);
     kernel
         .write_all(init)
-        .context("cannot tell the session what the kernel said")?;
+        .context("cannot replay FUSE_INIT")?;
     let number: RawFd = ours.as_raw_fd();
-    // The kernel checks who may use the mount.
+    // The kernel enforces access to the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
-    let session = session.context("the kernel refused the FUSE handshake")?;
+    let session = session.context("the FUSE handshake failed")?;
     let mut answer = vec![0; READ_MIN];
     let length = kernel
         .read(&mut answer)
-        .context("the session has not answered the kernel")?;
+        .context("cannot read the reply to FUSE_INIT")?;
     answer.truncate(length);
     // SAFETY: `number` is the session's own descriptor, and the session keeps it. Only the file behind the number is
     // replaced, and nobody reads from it yet.
     if unsafe { libc::dup3(device.as_raw_fd(), number, libc::O_CLOEXEC) } == -1 {
-        return Err(io::Error::last_os_error()).context("the session cannot have the device");
+        return Err(io::Error::last_os_error()).context("cannot attach the FUSE device to the session");
     }
     Ok((session, answer))
 }
 
-/// Sends the answer to FUSE_INIT to the kernel.
+/// Sends the FUSE_INIT reply to the kernel.
 pub(super) fn answer(device: &OwnedFd, answer: &[u8]) -> anyhow::Result<()> {
     let mut device = File::from(device.try_clone().context("cannot write to the device")?);
     device
         .write_all(answer)
-        .context("the kernel refused the FUSE handshake")
+        .context("the FUSE handshake failed")
 }
 
-/// Checks that this process has agreed on the same features with the kernel as the first one.
+/// Checks that this server negotiates the same FUSE features as the one that created the mount.
 pub(super) fn check_answer(first: &[u8], ours: &[u8]) -> anyhow::Result<()> {
     if first != ours {
         bail!(
-            "this version of mount.dfs talks to the kernel in a different way than the one that mounted: unmount, and mount \
-             again"
+            "this version of mount.dfs negotiates different FUSE features than the one that \
+             created the mount: unmount, and mount again"
         );
     }
     Ok(())

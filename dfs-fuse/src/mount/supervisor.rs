@@ -1,26 +1,26 @@
-//! Keeps a mount alive if the process that serves it dies.
+//! Keeps a mount alive when its FUSE server dies.
 //!
-//! The supervisor does as little as possible, so that nothing can make it fail. It keeps the descriptors of the mount,
-//! because the kernel keeps a mount while one of them is open, and starts the serving process. If that process dies
-//! without reporting the end of the mount, a new one gets the descriptors. Programs wait in the meantime, as for any
-//! slow answer, and the kernel sends their requests again (`sessions::resend`).
+//! The supervisor is deliberately minimal. It holds the mount's descriptors, because the kernel
+//! keeps a mount connected while one is open, and starts the server. If the server exits without
+//! reporting an unmount, a new server receives the descriptors. Applications block in the meantime,
+//! and the kernel resends their requests (`sessions::resend`).
 //!
 //! ```text
 //!            Mounted            Ready               dies
 //!   STARTING ───────► MOUNTED ─────────► SERVING ──────────► STARTING, with the descriptors
-//!      │ dies, Failed                       │ Ended, or the kernel has let the mount go
+//!      │ dies, Failed                       │ Unmounted, or the kernel disconnected the mount
 //!      ▼                                    ▼
 //!     END                                  END
 //! ```
 //!
-//! | the supervisor dies              | effect                                                          |
-//! |----------------------------------|-----------------------------------------------------------------|
-//! | while a process serves the mount | the process continues; when it ends, the mount ends too         |
-//! | between two serving processes    | the kernel ends the mount: programs get ENOTCONN until `umount` |
+//! | the supervisor dies    | effect                                                       |
+//! |------------------------|--------------------------------------------------------------|
+//! | while a server runs    | the server continues; the mount ends when the server exits   |
+//! | between two servers    | the kernel disconnects the mount: ENOTCONN until `umount`    |
 //!
-//! Programs and configuration files are replaced while a mount exists. So the next process is started from those that
-//! have served the mount ([`Proven`]). Only an upgrade tries the ones that are installed now, and if they do not work, the
-//! mount continues with the proven ones.
+//! The binary and the configuration file may be replaced while a mount exists, so a restart uses
+//! the ones that last worked ([`LastGoodBinary`]). Only an upgrade tries the installed ones, and it
+//! rolls back if they fail.
 
 use std::{
     ffi::OsString,
@@ -37,7 +37,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use dfs_common::crash;
+use dfs_common::failpoint;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 
@@ -51,42 +51,45 @@ use crate::{
     daemon::{self, Report},
 };
 
-/// Number of serving processes in a row that may die before they are ready.
+/// Number of consecutive servers that may exit before becoming ready.
 const TRIES_MAX: u32 = 10;
-/// A process that dies sooner was perhaps killed by a request, which the next process gets again.
+/// A server that exits sooner may have been crashed by a request, which the kernel resends to the
+/// next server.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
-/// Number of such early deaths in a row after which the next process starts without a pause.
+/// Number of consecutive early exits that are restarted without delay.
 const HASTY_MAX: u32 = 2;
-/// Pause after the next early death; doubled after each further one.
+/// Initial restart backoff; doubles after each further early exit.
 const RESTART_PAUSE: Duration = Duration::from_millis(100);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Most characters of an error that is passed to the next process, so that it fits into one message.
+/// Maximum characters of an upgrade error passed to the next server, so that it fits into one
+/// message.
 const REFUSAL_MAX: usize = 1000;
-/// How often to check whether the serving process has ended. A killed process may hang in the kernel, where it waits
-/// for a directory to drop a name. It stays there until the kernel's request in that directory is answered, which only
-/// the next process can do. Everything that one could wait for happens only after its last thread has ended, so the
+/// Interval between checks whether the server has died. A thread of a killed server may be stuck in
+/// a dentry invalidation until a request in that directory is answered, which only the next server
+/// can do. wait(2) and end of file on the channel both require the last thread to exit, so the
 /// supervisor has to poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How a serving process ended.
+/// How a server exited.
 struct End {
     status: Option<ExitStatus>,
-    /// Whether it has reported the end of the mount.
+    /// Whether the server reported an unmount.
     is_over: bool,
-    /// Whether it was ready to answer requests.
+    /// Whether the server became ready.
     was_ready: bool,
 }
 
-/// A program and a configuration that have served the mount. They are kept open, so that nobody can replace them.
+/// The binary and configuration that last served the mount. They are held open, so replacing the
+/// files has no effect.
 struct Proven {
-    /// `None` for the running program.
+    /// `None` for the supervisor's own binary.
     program: Option<File>,
-    /// A copy in memory, which the serving process inherits. `None` without a configuration file.
+    /// An in-memory copy, inherited by the server. `None` without a configuration file.
     config: Option<OwnedFd>,
 }
 
 impl Proven {
-    /// Path of the program, for a process that is about to be started.
+    /// Path of the binary, valid in a child process.
     fn program(&self) -> PathBuf {
         self.program
             .as_ref()
@@ -99,7 +102,7 @@ fn inherited(file: &impl AsRawFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
-/// Opens the program that the process `pid` runs. This needs no permission to read it.
+/// Opens the binary of process `pid`. Requires no read permission.
 fn program_of(pid: u32) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -107,7 +110,7 @@ fn program_of(pid: u32) -> io::Result<File> {
         .open(format!("/proc/{pid}/exe"))
 }
 
-/// Copies the configuration file to memory. Without a copy, the next process reads the file again.
+/// Copies the configuration file to memory. If that fails, the next server rereads the file.
 fn copy(config: &Path) -> Option<OwnedFd> {
     let copied = File::open(config).and_then(|mut file| {
         // Without CLOEXEC: it is inherited.
@@ -126,9 +129,9 @@ struct Supervisor {
     /// The configuration file, if there is one.
     config: Option<PathBuf>,
     proven: Proven,
-    /// The installed program, if it is to take over.
+    /// The binary to upgrade to, while an upgrade is in progress.
     next: Option<PathBuf>,
-    /// The error of the last process that did not get ready.
+    /// The error of the last server that failed to become ready.
     refusal: Option<String>,
     handover: Option<Handover>,
     report: Option<Report>,
@@ -136,15 +139,15 @@ struct Supervisor {
     is_told_to_stop: bool,
 }
 
-/// Runs until the mount ends. In the background, `report` informs the process that started the supervisor.
+/// Runs until the mount ends. In the background, `report` notifies the launcher.
 ///
 /// # Errors
-/// The mount could not be made (also reported through `report`), or its processes died again and again.
+/// The mount could not be created (also sent through `report`), or its server crashed repeatedly.
 pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> anyhow::Result<()> {
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"dfs-supervisor".as_ptr()) };
     let arguments =
-        daemon::arguments(args).context("cannot tell the serving process its arguments")?;
+        daemon::arguments(args).context("cannot build the FUSE server's arguments")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -152,7 +155,7 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
     let mut supervisor = Supervisor {
         mountpoint: mountpoint.to_owned(),
         arguments,
-        // The supervisor itself has just read this file with this program.
+        // The supervisor's own binary has just parsed this file successfully.
         proven: Proven {
             program: None,
             config: args.config.as_deref().and_then(copy),
@@ -169,7 +172,7 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
     if let (Err(error), Some(report)) = (&outcome, supervisor.report.take()) {
         report
             .failed(&format!("{error:#}"))
-            .context("cannot leave the terminal")?;
+            .context("cannot detach from the terminal")?;
     }
     runtime.shutdown_background();
     outcome
@@ -177,14 +180,14 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
 
 fn words(status: Option<ExitStatus>) -> String {
     status.map_or_else(
-        || "killed while the kernel held it".to_owned(),
+        || "killed while blocked in the kernel".to_owned(),
         |status| status.to_string(),
     )
 }
 
-/// Whether a child process has ended, except for threads that hang in the kernel.
+/// Whether a child process has exited, apart from threads that are stuck in the kernel.
 fn has_ended(pid: u32) -> bool {
-    // A child exists until it is waited for. State `Z` means that its main thread has ended.
+    // A child exists until it is reaped. State `Z` means that its main thread has exited.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_some_and(|(_, state)| state.starts_with('Z'))
@@ -204,12 +207,13 @@ impl Supervisor {
             let Some(handover) = &self.handover else {
                 match end.was_ready {
                     true => bail!(
-                        "the process that served the mount died ({}), and Linux is too old for another to take over",
+                        "the FUSE server died ({}), and mount takeover requires Linux 6.9",
                         words(end.status)
                     ),
                     false => {
                         bail!(
-                            "the process that was to mount ended ({}); run with -f to see its log",
+                            "the FUSE server exited before mounting ({}); run with -f to see \
+                             its log",
                             words(end.status)
                         )
                     }
@@ -235,7 +239,8 @@ impl Supervisor {
             if tries >= TRIES_MAX {
                 let last = self.refusal.take().unwrap_or_else(|| words(end.status));
                 bail!(
-                    "{TRIES_MAX} processes in a row could not serve the mount; the last one: {last}"
+                    "the FUSE server failed to start {TRIES_MAX} times in a row; last error: \
+                     {last}"
                 );
             }
             if !self
@@ -245,7 +250,7 @@ impl Supervisor {
             {
                 tracing::error!(
                     status = words(end.status),
-                    "the process that served the mount died: starting another one"
+                    "the FUSE server died; restarting it"
                 );
             }
             if hasty > HASTY_MAX {
@@ -259,35 +264,36 @@ impl Supervisor {
         }
     }
 
-    /// Ends the mount while no process serves it.
+    /// Unmounts while no server is running.
     async fn unmount(&mut self) -> anyhow::Result<()> {
         let Some(handover) = self.handover.take() else {
             return Ok(());
         };
         let device = handover.facts.device;
-        // Without its descriptors the kernel ends all requests. Otherwise unmounting could wait for an answer.
+        // Closing the descriptors aborts all requests. Otherwise unmounting could block on a reply.
         drop(handover);
         detach(&self.mountpoint, Some(device), false).await
     }
 
-    /// Returns from `program` to the proven one, and lets that report the reason.
+    /// Rolls back a failed upgrade to `program`, and passes the reason to the next server for its
+    /// status report.
     fn go_back(&mut self, program: &Path, status: Option<ExitStatus>) {
         let program = program.display().to_string();
         let why = self
             .refusal
             .take()
-            .unwrap_or_else(|| format!("it ended ({}) without a message", words(status)));
+            .unwrap_or_else(|| format!("exited ({}) without an error message", words(status)));
         let why: String = why.chars().take(REFUSAL_MAX).collect();
         tracing::error!(
             program,
-            "the new program cannot serve the mount; continuing with the old one: {why}"
+            "upgrade failed; rolling back to the previous binary: {why}"
         );
         if let Some(handover) = &mut self.handover {
             handover.facts.refusal = Some(format!("{program} cannot take over: {why}"));
         }
     }
 
-    /// Notes that the process `pid` serves the mount.
+    /// After an upgrade, records the binary of the server `pid` as the last good one.
     fn rely_on(&mut self, pid: u32) {
         if self.next.take().is_none() {
             return;
@@ -300,16 +306,16 @@ impl Supervisor {
                 };
             }
             Err(error) => {
-                tracing::warn!(%error, "after a crash, the program before this one would serve the mount again");
+                tracing::warn!(%error, "cannot open the new binary; a crash would restart the previous one");
             }
         }
     }
 
     fn start(&self) -> anyhow::Result<(Child, Channel)> {
-        let (ours, theirs) = Channel::pair().context("cannot make sockets")?;
+        let (ours, theirs) = Channel::pair().context("cannot create a socket pair")?;
         let copied = self.proven.config.as_ref().map(inherited);
         let (program, config) = match &self.next {
-            // Reads the file itself, so that its errors name the file.
+            // The new binary reads the real file, so that errors name its path.
             Some(program) => (program.clone(), self.config.as_deref()),
             None => (
                 self.proven.program(),
@@ -318,17 +324,18 @@ impl Supervisor {
         };
         let mut command = daemon::server(&program, config, &self.mountpoint, &self.arguments);
         if self.handover.is_some() {
-            // Crash points are meant for the first process only. The next one gets the same requests and would die too.
-            command.env_remove(crash::VARIABLE);
+            // Failpoints apply only to the first server. The next one receives the same requests
+            // and would crash too.
+            command.env_remove(failpoint::VARIABLE);
         }
         if self.in_foreground {
-            // Uses the log of the supervisor.
+            // Share the supervisor's log.
             command.stdout(Stdio::inherit()).stderr(Stdio::inherit());
         }
         let child = command
             .stdin(theirs.into_descriptor())
             .spawn()
-            .context("cannot start the serving process")?;
+            .context("cannot start the FUSE server")?;
         match &self.handover {
             None => ours.send(&Order::Mount, &[]),
             Some(handover) => ours.send(
@@ -336,16 +343,16 @@ impl Supervisor {
                 &handover.descriptors(),
             ),
         }
-        .context("cannot tell the serving process what to do")?;
+        .context("cannot send the command to the FUSE server")?;
         Ok((child, ours))
     }
 
     async fn serve_once(&mut self, stop: &mut Stop) -> anyhow::Result<End> {
         let (mut child, channel) = match self.start() {
             Ok(started) => started,
-            // Another program, or a later attempt, may succeed.
+            // Another binary, or a later attempt, may succeed.
             Err(error) if self.handover.is_some() => {
-                tracing::error!("no process to serve the mount: {error:#}");
+                tracing::error!("restart failed: {error:#}");
                 self.refusal = Some(format!("{error:#}"));
                 return Ok(End {
                     status: None,
@@ -363,7 +370,7 @@ impl Supervisor {
         let channel = Arc::new(channel);
         let listening = Arc::clone(&channel);
         spawn_blocking(move || {
-            // Ends when the other process ends.
+            // Ends when the server exits.
             while let Ok(Some(word)) = listening.receive::<Word>() {
                 if tell.send(word).is_err() {
                     return;
@@ -383,7 +390,7 @@ impl Supervisor {
                 () = sleep(POLL_INTERVAL), if !is_stuck => {
                     is_stuck = has_ended(pid);
                     if is_stuck {
-                        channel.hang_up().context("cannot end the line to a dead process")?;
+                        channel.hang_up().context("cannot shut down the channel to the dead FUSE server")?;
                     }
                     continue;
                 }
@@ -398,14 +405,15 @@ impl Supervisor {
             end.status = Some(
                 ended
                     .await?
-                    .context("cannot wait for the serving process")?,
+                    .context("cannot wait for the FUSE server")?,
             );
         }
-        // Otherwise some of its threads still hang in the kernel. The task waits for them in the background.
+        // Otherwise some threads are still stuck in the kernel, and the task reaps the server in
+        // the background.
         Ok(end)
     }
 
-    /// Takes note of a report of the serving process `pid`.
+    /// Handles an event from the server `pid`.
     fn hear(
         &mut self,
         word: Word,
@@ -416,9 +424,9 @@ impl Supervisor {
         match word {
             Word::Mounted(facts) => {
                 self.handover =
-                    Some(Handover::from_parts(facts, descriptors).context("the serving process")?);
+                    Some(Handover::from_parts(facts, descriptors).context("invalid message from the FUSE server")?);
             }
-            // From now on the process may carry out requests, and die before it has answered them.
+            // From now on the server may execute a request and die before replying.
             Word::Serving => {
                 if let Some(handover) = &mut self.handover {
                     handover.facts.is_orderly = false;
@@ -429,13 +437,14 @@ impl Supervisor {
                 self.refusal = None;
                 self.rely_on(pid);
                 if let Some(report) = self.report.take() {
-                    report.ready().context("cannot leave the terminal")?;
+                    report.ready().context("cannot detach from the terminal")?;
                 }
             }
-            // The mount was never made. In the foreground the process has printed the error itself.
+            // The mount was never created. In the foreground the server has printed the error
+            // itself.
             Word::Failed(text) if self.handover.is_none() => bail!(text),
             Word::Failed(text) => {
-                tracing::error!("the process that was to serve the mount: {text}");
+                tracing::error!("the FUSE server failed: {text}");
                 self.refusal = Some(text);
             }
             Word::Ended => end.is_over = true,
@@ -453,9 +462,9 @@ impl Supervisor {
     fn stop(&mut self, pid: u32) {
         self.is_told_to_stop = true;
         let pid = libc::pid_t::try_from(pid).expect("process ids are small");
-        // SAFETY: plain system call without pointers, to a child that was not waited for.
+        // SAFETY: plain system call without pointers, to a child that has not been reaped.
         if unsafe { libc::kill(pid, libc::SIGTERM) } == -1 {
-            tracing::debug!(error = %io::Error::last_os_error(), "the serving process is gone already");
+            tracing::debug!(error = %io::Error::last_os_error(), "the FUSE server has already exited");
         }
     }
 }
@@ -467,15 +476,15 @@ mod tests {
     use super::*;
     use crate::mount::channel::{FORMAT, Facts};
 
-    /// The supervisor of a mount whose process has died. The next ones are shells that run `script`, first with `$order`,
-    /// the order that they got, and `$life`, their number. They answer with `say`.
+    /// A supervisor whose server has died. Its next servers are shells that run `script`, with the
+    /// command in `$order` and their sequence number in `$life`. They send events with `say`.
     fn supervisor(dir: &Path, script: &str) -> Supervisor {
         let script = format!(
             r#"order=$(dd bs=16384 count=1 2>/dev/null); echo "$order" >> orders; life=$(wc -l < orders)
             say() {{ printf %s "$1" >&0; }}
             {script}"#
         );
-        let null = || OwnedFd::from(File::open("/dev/null").expect("it is there"));
+        let null = || OwnedFd::from(File::open("/dev/null").expect("the file exists"));
         let init = Vec::new();
         let answer = Vec::new();
         let facts = Facts {
@@ -512,12 +521,12 @@ mod tests {
         }
     }
 
-    /// The mount that each process was to take over.
+    /// The takeover command that each server received.
     fn orders(dir: &Path) -> Vec<Facts> {
-        let text = fs::read_to_string(dir.join("orders")).expect("there was a process");
+        let text = fs::read_to_string(dir.join("orders")).expect("a server was started");
         let orders = text
             .lines()
-            .map(|line| serde_json::from_str(line).expect("an order"));
+            .map(|line| serde_json::from_str(line).expect("a command"));
         orders
             .map(|order| {
                 if let Order::TakeOver(facts) = order {
@@ -577,7 +586,7 @@ mod tests {
         supervisor.rely_on(serving.id());
         drop(serving.stdin.take());
         serving.wait().expect("ended");
-        fs::remove_file(&next).expect("it was there");
+        fs::remove_file(&next).expect("the file exists");
         let mut again = Command::new(supervisor.proven.program());
         let said = again
             .args(["-c", "readlink /proc/$$/exe; :"])
@@ -611,21 +620,22 @@ mod tests {
     #[tokio::test]
     async fn a_signal_ends_the_mount_while_no_process_serves_it() {
         let dir = tempfile::tempdir().expect("tmp");
-        // The shell dies by the signal that the supervisor passes on, like a process that does not handle signals yet.
+        // The shell dies from the forwarded signal, like a server that has not installed its
+        // handlers yet.
         let mut starting = supervisor(dir.path(), "kill -TERM $PPID; exec sleep 60");
-        starting.supervise().await.expect("told to stop");
+        starting.supervise().await.expect("stopped by the signal");
         assert!(starting.handover.is_none(), "unmounted");
         let mut between = supervisor(dir.path(), "");
         let program = dir.path().join("no program");
         fs::write(&program, "").expect("write");
-        between.proven.program = Some(File::open(program).expect("it is there"));
-        // The first three attempts fail at once, and the pause after them begins.
+        between.proven.program = Some(File::open(program).expect("the file exists"));
+        // The first three attempts fail immediately, then the backoff begins.
         let signal = async {
             // SAFETY: plain system call without pointers.
             unsafe { libc::raise(libc::SIGTERM) }
         };
         let (outcome, _) = tokio::join!(between.supervise(), signal);
-        outcome.expect("told to stop");
+        outcome.expect("stopped by the signal");
         assert!(between.handover.is_none(), "unmounted");
     }
 }

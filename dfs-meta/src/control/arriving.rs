@@ -1,13 +1,13 @@
-//! New chunks whose last copies are on their way.
+//! Newly committed chunks whose last replicas are still being written.
 //!
 //! ```text
-//!   two copies durable ──► file published ──► third copy durable ──► third copy reported
-//!                          └───── the chunk lacks a copy, but nothing is wrong ─────┘
+//!   two replicas durable ──► file committed ──► third replica durable ──► third replica reported
+//!                            └──────── under-replicated, but nothing is wrong ────────┘
 //! ```
 //!
-//! While files are written there are always some such chunks. They must not make a cluster look ill, or it would never
-//! be healthy while it is used. Only chunks that this leader has seen published count as new, so that a shortage from
-//! before is never taken for one. All of this is soft state.
+//! A cluster that is being written to always has such chunks, so they must not count against its
+//! health. Only chunks committed under this leader are tracked, so that older under-replication is
+//! never mistaken for a write in progress.
 
 use std::{
     num::NonZeroUsize,
@@ -21,21 +21,20 @@ use lru::LruCache;
 use super::Handle;
 use crate::fsm::{Chunk, CommittedChunk, State};
 
-/// Most chunks that are remembered: those that a busy cluster publishes in a few seconds. The copies of the oldest have
-/// most likely arrived when they are forgotten.
+/// Maximum number of tracked chunks: a few seconds of commits on a busy cluster.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
 
-/// A chunk that was published with fewer copies than wanted.
+/// A chunk that was committed with fewer replicas than the target.
 #[derive(Debug)]
-struct New {
+struct PendingChunk {
     at: Instant,
-    /// Number of copies that its writer has named.
-    copies: u32,
+    /// Number of replicas that the writer listed in the commit.
+    replicas: u32,
 }
 
 /// Chunks that were published lately with fewer copies than wanted, latest first.
 #[derive(Debug)]
-pub(super) struct Arriving(LruCache<ChunkId, New>);
+pub(super) struct Arriving(LruCache<ChunkId, PendingChunk>);
 
 impl Default for Arriving {
     fn default() -> Self {
@@ -48,9 +47,9 @@ impl Arriving {
     /// with fewer live copies than its writer has named has lost one, and does not count.
     fn count(&self, state: &State, patience: Duration, now: Instant) -> u64 {
         let wanted = state.settings().replication;
-        let is_arriving = |(id, new): &(&ChunkId, &New)| {
+        let is_arriving = |(id, new): &(&ChunkId, &PendingChunk)| {
             let chunk = state.chunk(**id).filter(|chunk| chunk.is_published());
-            chunk.is_some_and(|chunk| (new.copies.max(1)..wanted).contains(&chunk.live()))
+            chunk.is_some_and(|chunk| (new.replicas.max(1)..wanted).contains(&chunk.live()))
         };
         let recent = self
             .0
@@ -67,7 +66,7 @@ impl Handle {
     /// This node does not lead.
     pub fn expect_copies(&self, chunks: &[&CommittedChunk]) -> Result<(), RpcError> {
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let wanted = state.settings().replication as usize;
                 let short = chunks.iter().filter(|chunk| chunk.replicas.len() < wanted);
                 // The others have lacked copies for longer.
@@ -79,9 +78,9 @@ impl Handle {
                 {
                     soft.arriving.0.put(
                         *chunk,
-                        New {
+                        PendingChunk {
                             at: now,
-                            copies: replicas.len() as u32,
+                            replicas: replicas.len() as u32,
                         },
                     );
                 }
@@ -94,7 +93,7 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn arriving(&self, state: &State) -> Result<u64, RpcError> {
-        let patience = self.settings().repair.fresh;
+        let patience = self.settings().repair.grace;
         self.lead(|soft, now| soft.arriving.count(state, patience, now))
     }
 }

@@ -1,9 +1,8 @@
-//! Copies that were reported as bad or missing, until their node has checked them.
+//! Replicas that were reported as corrupt or missing and await verification by their node.
 //!
-//! A client's report is not enough to give up a copy: the client may have a bad cable, or lie. So the node that holds
-//! the copy is asked to read it in full, and only its answer counts: intact, quarantined, or not there. All of this is
-//! soft state. If a new leader does not know of a report, the next reader reports the copy again. Pure: the clock comes
-//! in with each call.
+//! A client's report is not enough to drop a replica, because the client or its network may be
+//! faulty. The node is asked to read the replica in full, and only its result counts: intact,
+//! quarantined or missing. Reports are lost on failover; the next reader reports the replica again.
 
 use std::{
     collections::BTreeMap,
@@ -12,35 +11,35 @@ use std::{
 
 use dfs_common::{ChunkId, NodeId};
 
-/// Most reports that are remembered. The next reader reports the others again.
-const CHECKS_MAX: usize = 10_000;
-/// Most copies that one answer asks a node to check.
-const CHECKS_PER_ANSWER_MAX: usize = 64;
-/// How long a node is asked to check a copy. One that has not answered by then is away or overloaded.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of queued reports. Further reports are dropped.
+const QUEUE_MAX: usize = 10_000;
+/// Maximum number of verification requests in one heartbeat response.
+const REQUESTS_PER_RESPONSE_MAX: usize = 64;
+/// A request is dropped if its node has not responded within this time.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
-struct Report {
+struct VerifyRequest {
     since: Instant,
     reason: String,
 }
 
-/// Copies that their nodes should check.
+/// Replicas to verify, by node.
 #[derive(Debug, Default)]
-pub struct Checks {
-    open: BTreeMap<(NodeId, ChunkId), Report>,
+pub struct VerifyQueue {
+    open: BTreeMap<(NodeId, ChunkId), VerifyRequest>,
 }
 
-impl Checks {
-    /// Notes that a reader could not use the copy of `chunk` on `node`. Returns `false` if this is known already or
-    /// there is no room for it.
+impl VerifyQueue {
+    /// Queues the replica of `chunk` on `node`. Returns `false` if it is already queued or the
+    /// queue is full.
     pub fn report(&mut self, node: NodeId, chunk: ChunkId, reason: &str, now: Instant) -> bool {
-        if self.open.len() >= CHECKS_MAX || self.open.contains_key(&(node, chunk)) {
+        if self.open.len() >= QUEUE_MAX || self.open.contains_key(&(node, chunk)) {
             return false;
         }
         self.open.insert(
             (node, chunk),
-            Report {
+            VerifyRequest {
                 since: now,
                 reason: reason.to_owned(),
             },
@@ -48,31 +47,31 @@ impl Checks {
         true
     }
 
-    /// The copies that `node` should check now.
-    pub fn asks(&self, node: NodeId) -> impl Iterator<Item = ChunkId> + '_ {
+    /// Returns the replicas that `node` should verify next.
+    pub fn requests_for(&self, node: NodeId) -> impl Iterator<Item = ChunkId> + '_ {
         let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
         self.open
             .range(of_node)
             .map(|((_, chunk), _)| *chunk)
-            .take(CHECKS_PER_ANSWER_MAX)
+            .take(REQUESTS_PER_RESPONSE_MAX)
     }
 
-    /// Ends the report, because `node` has checked its copy. Returns what the reader had reported.
-    pub fn settle(&mut self, node: NodeId, chunk: ChunkId) -> Option<String> {
+    /// Removes a replica that `node` has verified. Returns the reason that the reader reported.
+    pub fn complete(&mut self, node: NodeId, chunk: ChunkId) -> Option<String> {
         self.open.remove(&(node, chunk)).map(|report| report.reason)
     }
 
-    /// Number of copies that `node` still has to check.
+    /// Returns the number of replicas that `node` has yet to verify.
     #[must_use]
-    pub fn waiting(&self, node: NodeId) -> usize {
+    pub fn len_for(&self, node: NodeId) -> usize {
         let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
         self.open.range(of_node).count()
     }
 
-    /// Forgets reports that their node has not answered for too long.
+    /// Drops requests that have timed out.
     pub fn expire(&mut self, now: Instant) {
         self.open
-            .retain(|_, report| now.saturating_duration_since(report.since) < CHECK_TIMEOUT);
+            .retain(|_, report| now.saturating_duration_since(report.since) < VERIFY_TIMEOUT);
     }
 }
 
@@ -81,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_is_asked_about_until_it_is_settled_or_too_old() {
-        let mut checks = Checks::default();
+    fn request_is_repeated_until_completed_or_expired() {
+        let mut checks = VerifyQueue::default();
         let now = Instant::now();
         let node = NodeId(1);
         let chunk = ChunkId([1; 32]);
@@ -91,29 +90,29 @@ mod tests {
         );
         assert!(checks.report(NodeId(2), chunk, "other", now));
         assert_eq!(
-            (checks.asks(node).collect::<Vec<_>>(), checks.waiting(node)),
+            (checks.requests_for(node).collect::<Vec<_>>(), checks.len_for(node)),
             (vec![chunk], 1)
         );
-        assert_eq!(checks.settle(node, chunk).as_deref(), Some("first"));
+        assert_eq!(checks.complete(node, chunk).as_deref(), Some("first"));
         assert_eq!(
-            (checks.settle(node, chunk), checks.asks(node).count()),
+            (checks.complete(node, chunk), checks.requests_for(node).count()),
             (None, 0)
         );
-        checks.expire(now + CHECK_TIMEOUT);
-        assert_eq!(checks.waiting(NodeId(2)), 0);
+        checks.expire(now + VERIFY_TIMEOUT);
+        assert_eq!(checks.len_for(NodeId(2)), 0);
     }
 
     #[test]
-    fn memory_and_answers_are_bounded() {
-        let mut checks = Checks::default();
+    fn queue_and_responses_are_bounded() {
+        let mut checks = VerifyQueue::default();
         let now = Instant::now();
         let id = |n: u32| ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]));
-        let taken = (0..2 * CHECKS_MAX as u32)
+        let taken = (0..2 * QUEUE_MAX as u32)
             .filter(|n| checks.report(NodeId(1), id(*n), "", now))
             .count();
         assert_eq!(
-            (taken, checks.asks(NodeId(1)).count()),
-            (CHECKS_MAX, CHECKS_PER_ANSWER_MAX)
+            (taken, checks.requests_for(NodeId(1)).count()),
+            (QUEUE_MAX, REQUESTS_PER_RESPONSE_MAX)
         );
     }
 }

@@ -1,101 +1,107 @@
-//! The failure detector: decides which nodes are alive, suspect or dead. Pure: the clock comes in with each call.
+//! The failure detector: classifies storage nodes as alive, suspect or dead. Pure: the caller
+//! passes the time.
 //!
 //! ```text
-//!            silence > suspect, or accused            silence > dead
+//!            suspect timeout, or failure reports         dead timeout
 //!   alive ────────────────────────────────► suspect ────────────────► dead
 //!     ▲                                        │                        │
 //!     └────────────────────────────────────────┴────────────────────────┘
-//!                               a heartbeat
+//!                                heartbeat
 //! ```
 //!
-//! A node is *accused* when two other storage nodes could not reach it since its last heartbeat, or when anybody could
-//! not and the node has missed a heartbeat. Clients do not count among the two: many of them may be behind the same
-//! broken switch, or repeat what one storage node has told them. Nor does a node that cannot reach most of those that
-//! send heartbeats: it is more likely to be cut off itself. An accused node becomes suspect, so that reads and
-//! placements avoid it at once. Only silence makes a node dead: one cut cable between two nodes must not start the
-//! copying of a whole disk. Silence from before this leader began to lead never counts, because it does not know what
-//! its predecessor heard.
+//! A node becomes suspect early, so that reads and placement avoid it, if two other storage nodes
+//! have reported it unreachable since its last heartbeat, or if it has missed a heartbeat and
+//! anyone has reported it. Clients do not count towards the two reporters, because many of them may
+//! be behind the same broken switch or relay one storage node's error. Neither does a node that
+//! cannot reach most of its peers, because it is probably partitioned itself.
 //!
-//! A node that repeatedly fails and returns is *flapping*. Its copies count and are read like any others, because they
-//! are just as good. But placements avoid it if there is a choice, for a time that doubles with every return and is
-//! reset after a long quiet period. A flapping node that sends heartbeats but cannot be reached by others stays suspect
-//! until no one has accused it for a while, instead of changing state with every heartbeat.
+//! Only the dead timeout makes a node dead: one broken link must not trigger the re-replication of
+//! a whole node. Timeouts start no earlier than this leader's term, because it does not know which
+//! heartbeats its predecessor received.
+//!
+//! A node that repeatedly fails and returns is *flapping*. Its replicas count and are read as
+//! usual, but placement avoids it for a hold-down period that doubles with every return and is
+//! reset after a long stable period. A flapping node that sends heartbeats but is unreachable for
+//! others stays suspect until the failure reports stop, instead of changing state with every
+//! heartbeat.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-use dfs_common::{NodeId, node::Health};
+use dfs_common::{NodeId, node::NodeLiveness};
 
-/// Most accusers remembered for one node. Two are enough to make it suspect.
-const ACCUSERS_MAX: usize = 8;
+/// Maximum number of failure reporters kept per node. Two make a node suspect.
+const REPORTERS_MAX: usize = 8;
 
-/// Returns within [`FLAP_RESET_TIME`] that have no consequences, such as a restart for an update.
-const FLAPS_FORGIVEN: u32 = 1;
-/// Length of the first hold-down, as a multiple of [`Timing::suspect`]. It doubles with each further return.
+/// Number of returns within [`FLAP_RESET_TIME`] that cause no hold-down, such as a restart for an
+/// upgrade.
+const FLAPS_TOLERATED: u32 = 1;
+/// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with each further return.
 const HOLD_FACTOR_FIRST: u32 = 2;
-/// Longest hold-down.
+/// Maximum hold-down period.
 const HOLD_MAX: Duration = Duration::from_secs(15 * 60);
-/// Earlier returns of a node are forgotten if the last one was longer ago than this.
+/// The return count of a node is reset if its last return is older than this.
 const FLAP_RESET_TIME: Duration = Duration::from_secs(30 * 60);
 
-/// Times of the detector.
+/// Timeouts of the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// How often nodes report.
+pub struct DetectorTimeouts {
+    /// Heartbeat interval.
     pub heartbeat: Duration,
-    /// Silence after which a node is suspect.
+    /// Time without a heartbeat after which a node is suspect.
     pub suspect: Duration,
-    /// Silence after which a node is dead.
+    /// Time without a heartbeat after which a node is dead.
     pub dead: Duration,
 }
 
-/// Who could not reach a node.
+/// The source of a report that a node is unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Accuser {
+pub enum FailureReporter {
     /// Another storage node.
     Node(NodeId),
     /// Any client.
     Client,
-    /// A node that wants to register with the same address, where only one process can listen.
+    /// A node that tried to register with the same address, on which only one process can listen.
     Successor,
 }
 
 #[derive(Debug, Default)]
-struct Watch {
-    heard: Option<Instant>,
-    accusers: BTreeSet<Accuser>,
-    /// Which nodes it could not reach itself lately, and when it last told so.
-    missed: BTreeMap<NodeId, Instant>,
-    /// Whether these were most nodes at its last heartbeat.
-    is_cut_off: bool,
-    /// When it was last accused. For a while, placements treat it as recently failed, even if it reports again.
-    accused: Option<Instant>,
-    /// Whether it announced that it stops: it is suspect until it is heard again.
-    left: bool,
-    /// When it was last expected to return soon. It is not dead before [`Timing::dead`] has passed since then.
-    expected: Option<Instant>,
-    /// How often it has returned since its last long quiet period.
+struct NodeHistory {
+    last_heartbeat: Option<Instant>,
+    reporters: BTreeSet<FailureReporter>,
+    /// Peers that this node recently reported unreachable, with the time of the last report.
+    unreachable_peers: BTreeMap<NodeId, Instant>,
+    /// Whether it could not reach most of its peers at its last heartbeat.
+    is_partitioned: bool,
+    /// When it was last reported unreachable. Placement avoids it for a while, even if it sends
+    /// heartbeats.
+    last_failure_report: Option<Instant>,
+    /// Whether it announced a shutdown. It is suspect until its next heartbeat.
+    is_shut_down: bool,
+    /// When its return was last announced. The dead timeout restarts at this time.
+    return_announced: Option<Instant>,
+    /// Number of returns since its last long stable period.
     returns: u32,
     /// When it last returned.
-    returned: Option<Instant>,
-    /// Until when placements avoid it.
+    last_return: Option<Instant>,
+    /// End of the hold-down period.
     held_until: Option<Instant>,
 }
 
-/// What the leader has heard from and about storage nodes.
+/// Heartbeat times and failure reports of all storage nodes.
 #[derive(Debug)]
-pub struct Detector {
-    timing: Timing,
+pub struct FailureDetector {
+    timing: DetectorTimeouts,
     leader_since: Instant,
-    nodes: BTreeMap<NodeId, Watch>,
+    nodes: BTreeMap<NodeId, NodeHistory>,
 }
 
-impl Detector {
-    /// The detector of a leader that has been leading since `leader_since` and has heard nothing yet.
+impl FailureDetector {
+    /// Creates a detector whose timeouts start at `leader_since`.
     #[must_use]
-    pub fn new(timing: Timing, leader_since: Instant) -> Self {
+    pub fn new(timing: DetectorTimeouts, leader_since: Instant) -> Self {
         Self {
             timing,
             leader_since,
@@ -103,162 +109,166 @@ impl Detector {
         }
     }
 
-    /// This process did not listen before `now`: silence counts from here, and no node counts as heard yet.
-    pub fn listen_anew(&mut self, now: Instant) {
+    /// Restarts all timeouts at `now` and discards earlier heartbeats, because this process was
+    /// suspended.
+    pub fn reset_timers(&mut self, now: Instant) {
         self.leader_since = now;
-        self.nodes.values_mut().for_each(|watch| watch.heard = None);
+        self.nodes.values_mut().for_each(|history| history.last_heartbeat = None);
     }
 
-    /// A heartbeat or registration of `node` arrived.
-    pub fn heard(&mut self, node: NodeId, now: Instant) {
-        let watch = self.nodes.entry(node).or_default();
-        watch.heard = Some(now);
-        watch.accusers.clear();
-        watch.left = false;
+    /// Records a heartbeat or registration of `node`.
+    pub fn record_heartbeat(&mut self, node: NodeId, now: Instant) {
+        let history = self.nodes.entry(node).or_default();
+        history.last_heartbeat = Some(now);
+        history.reporters.clear();
+        history.is_shut_down = false;
     }
 
-    /// A heartbeat of `node` names the `peers` that it could not reach since the last one, if any.
+    /// Records the `peers` that `node` could not reach since its previous heartbeat.
     ///
-    /// It is cut off if lately it could not reach most of the nodes that send heartbeats, and at least two. Silent
-    /// nodes say nothing about it, because nobody reaches them.
-    pub fn missed(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
-        let mut missed = std::mem::take(&mut self.nodes.entry(node).or_default().missed);
+    /// `node` counts as partitioned if it recently failed to reach at least two, and most, of the
+    /// nodes that send heartbeats. Unresponsive peers are ignored, because no node can reach them.
+    pub fn record_unreachable_peers(&mut self, node: NodeId, peers: &[NodeId], now: Instant) {
+        let mut missed = std::mem::take(&mut self.nodes.entry(node).or_default().unreachable_peers);
         missed.retain(|_, at| now.saturating_duration_since(*at) < self.timing.suspect);
         missed.extend(peers.iter().map(|peer| (*peer, now)));
-        let beats = |other: &&NodeId| **other != node && self.is_beating(**other, now);
-        let count = missed.keys().filter(beats).count();
-        let is_cut_off = count > 1 && self.nodes.keys().filter(beats).nth(2 * count - 1).is_none();
-        let watch = self.nodes.entry(node).or_default();
-        watch.missed = missed;
-        watch.is_cut_off = is_cut_off;
+        let is_responsive_peer = |other: &&NodeId| **other != node && self.is_responsive(**other, now);
+        let count = missed.keys().filter(is_responsive_peer).count();
+        let is_cut_off = count > 1 && self.nodes.keys().filter(is_responsive_peer).nth(2 * count - 1).is_none();
+        let history = self.nodes.entry(node).or_default();
+        history.unreachable_peers = missed;
+        history.is_partitioned = is_cut_off;
         peers
             .iter()
-            .for_each(|peer| self.accuse(*peer, Accuser::Node(node), now));
+            .for_each(|peer| self.report_failure(*peer, FailureReporter::Node(node), now));
     }
 
-    /// `accuser` could not reach `node`. A node cannot accuse itself.
-    pub fn accuse(&mut self, node: NodeId, accuser: Accuser, now: Instant) {
-        if accuser == Accuser::Node(node) {
+    /// Records that `node` was reported unreachable. A node's report about itself is ignored.
+    pub fn report_failure(&mut self, node: NodeId, reporter: FailureReporter, now: Instant) {
+        if reporter == FailureReporter::Node(node) {
             return;
         }
-        let is_credible = !matches!(accuser, Accuser::Node(by) if self.is_cut_off(by));
-        let watch = self.nodes.entry(node).or_default();
+        let is_credible = !matches!(reporter, FailureReporter::Node(by) if self.is_partitioned(by));
+        let history = self.nodes.entry(node).or_default();
         if is_credible {
-            watch.accused = Some(now);
+            history.last_failure_report = Some(now);
         }
-        if watch.accusers.len() < ACCUSERS_MAX {
-            watch.accusers.insert(accuser);
+        if history.reporters.len() < REPORTERS_MAX {
+            history.reporters.insert(reporter);
         }
     }
 
-    /// `node` announced that it stops.
-    pub fn left(&mut self, node: NodeId) {
-        self.nodes.entry(node).or_default().left = true;
+    /// Records that `node` announced a shutdown.
+    pub fn record_shutdown(&mut self, node: NodeId) {
+        self.nodes.entry(node).or_default().is_shut_down = true;
     }
 
-    /// `node` is expected to return soon: it announced that it is starting, or an administrator ended its maintenance.
-    pub fn expect(&mut self, node: NodeId, now: Instant) {
-        self.nodes.entry(node).or_default().expected = Some(now);
+    /// Restarts the dead timeout of `node`, because it announced that it is starting or its
+    /// maintenance was ended.
+    pub fn expect_return(&mut self, node: NodeId, now: Instant) {
+        self.nodes.entry(node).or_default().return_announced = Some(now);
     }
 
-    /// `node` was suspect or dead and is alive again. Returns how often it has returned lately if it is now *flapping*,
-    /// so that placements avoid it for a while.
-    pub fn returned(&mut self, node: NodeId, now: Instant) -> Option<u32> {
+    /// Records that a suspect or dead node is alive again. If the node is flapping, starts a
+    /// hold-down and returns the number of recent returns.
+    pub fn record_return(&mut self, node: NodeId, now: Instant) -> Option<u32> {
         let suspect = self.timing.suspect;
-        let watch = self.nodes.entry(node).or_default();
-        let rested = watch
-            .returned
+        let history = self.nodes.entry(node).or_default();
+        let was_stable = history
+            .last_return
             .is_some_and(|at| now.saturating_duration_since(at) > FLAP_RESET_TIME);
-        watch.returns = if rested {
+        history.returns = if was_stable {
             1
         } else {
-            watch.returns.saturating_add(1)
+            history.returns.saturating_add(1)
         };
-        watch.returned = Some(now);
-        let flaps = watch.returns.checked_sub(FLAPS_FORGIVEN + 1)?;
+        history.last_return = Some(now);
+        let flaps = history.returns.checked_sub(FLAPS_TOLERATED + 1)?;
         let hold = (suspect * HOLD_FACTOR_FIRST)
             .saturating_mul(1 << flaps.min(16))
             .min(HOLD_MAX);
-        watch.held_until = Some(now + hold);
-        Some(watch.returns)
+        history.held_until = Some(now + hold);
+        Some(history.returns)
     }
 
-    /// Whether `node` has returned so often lately that new chunks should go elsewhere if there is a choice.
+    /// Returns whether `node` is in a hold-down period, during which placement prefers other nodes.
     #[must_use]
     pub fn is_held_down(&self, node: NodeId, now: Instant) -> bool {
         self.nodes
             .get(&node)
-            .and_then(|watch| watch.held_until)
+            .and_then(|history| history.held_until)
             .is_some_and(|until| now < until)
     }
 
-    /// How long `node` has been silent, as far as this leader can know.
+    /// Returns the time since the last heartbeat of `node`, or since the timeouts were last started
+    /// if that is shorter.
     #[must_use]
-    pub fn silence(&self, node: NodeId, now: Instant) -> Duration {
-        let heard = self.nodes.get(&node).and_then(|watch| watch.heard);
+    pub fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
+        let heard = self.nodes.get(&node).and_then(|history| history.last_heartbeat);
         now.saturating_duration_since(
             heard.map_or(self.leader_since, |heard| heard.max(self.leader_since)),
         )
     }
 
-    /// Whether this leader has heard from `node` at all.
+    /// Returns whether this leader has received a heartbeat or registration of `node`.
     #[must_use]
-    pub fn was_heard(&self, node: NodeId) -> bool {
+    pub fn has_heartbeat(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
-            .is_some_and(|watch| watch.heard.is_some())
+            .is_some_and(|history| history.last_heartbeat.is_some())
     }
 
-    /// Whether the heartbeats of `node` arrive. It may be suspect all the same, if others cannot reach it.
+    /// Returns whether heartbeats of `node` arrive on time. It may still be suspect if others
+    /// cannot reach it.
     #[must_use]
-    pub fn is_beating(&self, node: NodeId, now: Instant) -> bool {
+    pub fn is_responsive(&self, node: NodeId, now: Instant) -> bool {
         let runs = self
             .nodes
             .get(&node)
-            .is_some_and(|watch| watch.heard.is_some() && !watch.left);
-        runs && !self.has_missed_a_beat(node, now)
+            .is_some_and(|history| history.last_heartbeat.is_some() && !history.is_shut_down);
+        runs && !self.has_missed_heartbeat(node, now)
     }
 
-    /// Whether `node` was accused recently, within [`Timing::suspect`].
+    /// Returns whether `node` was reported unreachable within [`DetectorTimeouts::suspect`].
     #[must_use]
-    pub fn recently_accused(&self, node: NodeId, now: Instant) -> bool {
-        let accused = self.nodes.get(&node).and_then(|watch| watch.accused);
+    pub fn has_recent_failure_report(&self, node: NodeId, now: Instant) -> bool {
+        let accused = self.nodes.get(&node).and_then(|history| history.last_failure_report);
         accused.is_some_and(|at| now.saturating_duration_since(at) < self.timing.suspect)
     }
 
-    /// The health that `node` should have, given the agreed one; `None` if it stays the same. An `excused` node may be
-    /// silent: it becomes suspect, but not dead.
+    /// Returns the new health of `node` if it differs from the replicated one. A node in
+    /// maintenance can become suspect, but not dead.
     #[must_use]
-    pub fn judge(
+    pub fn evaluate(
         &self,
         node: NodeId,
-        agreed: Health,
-        excused: bool,
+        current: NodeLiveness,
+        in_maintenance: bool,
         now: Instant,
-    ) -> Option<Health> {
-        let silence = self.silence(node, now);
+    ) -> Option<NodeLiveness> {
+        let last_seen = self.last_seen(node, now);
         let is_expected = || {
-            let expected = self.nodes.get(&node).and_then(|watch| watch.expected);
+            let expected = self.nodes.get(&node).and_then(|history| history.return_announced);
             expected.is_some_and(|at| now.saturating_duration_since(at) <= self.timing.dead)
         };
-        let next = if silence > self.timing.dead && !excused && !is_expected() {
-            Health::Dead
-        } else if silence > self.timing.suspect
-            || self.is_accused(node, now)
-            || (agreed == Health::Suspect && self.is_unreachable(node, now))
+        let next = if last_seen > self.timing.dead && !in_maintenance && !is_expected() {
+            NodeLiveness::Dead
+        } else if last_seen > self.timing.suspect
+            || self.is_reported_down(node, now)
+            || (current == NodeLiveness::Suspect && self.is_unreachable(node, now))
         {
-            // A silent dead node stays dead. A new leader, which starts counting from zero, must not revive it.
-            if agreed == Health::Dead {
-                Health::Dead
+            // A new leader restarts the timeouts, which must not revive a dead node.
+            if current == NodeLiveness::Dead {
+                NodeLiveness::Dead
             } else {
-                Health::Suspect
+                NodeLiveness::Suspect
             }
-        } else if self.was_heard(node) {
-            Health::Alive
+        } else if self.has_heartbeat(node) {
+            NodeLiveness::Alive
         } else {
-            agreed
+            current
         };
-        (next != agreed).then_some(next)
+        (next != current).then_some(next)
     }
 
     /// Forgets nodes that are no longer registered.
@@ -266,36 +276,36 @@ impl Detector {
         self.nodes.retain(|node, _| keep(*node));
     }
 
-    /// Whether a flapping node was accused recently and after its last return. Only for a short time, because it may be
-    /// the only node left.
+    /// Returns whether a flapping node was reported unreachable after its last return. Reports
+    /// expire quickly, because it may be the only node left.
     fn is_unreachable(&self, node: NodeId, now: Instant) -> bool {
         let accused = self
             .nodes
             .get(&node)
-            .is_some_and(|watch| watch.accused > watch.returned);
-        accused && self.recently_accused(node, now) && self.is_held_down(node, now)
+            .is_some_and(|history| history.last_failure_report > history.last_return);
+        accused && self.has_recent_failure_report(node, now) && self.is_held_down(node, now)
     }
 
-    fn has_missed_a_beat(&self, node: NodeId, now: Instant) -> bool {
-        self.silence(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
+    fn has_missed_heartbeat(&self, node: NodeId, now: Instant) -> bool {
+        self.last_seen(node, now) > self.timing.heartbeat + self.timing.heartbeat / 2
     }
 
-    fn is_cut_off(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|watch| watch.is_cut_off)
+    fn is_partitioned(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|history| history.is_partitioned)
     }
 
-    fn is_accused(&self, node: NodeId, now: Instant) -> bool {
-        let Some(watch) = self.nodes.get(&node) else {
+    fn is_reported_down(&self, node: NodeId, now: Instant) -> bool {
+        let Some(history) = self.nodes.get(&node) else {
             return false;
         };
-        let counts = |accuser: &&Accuser| match accuser {
-            Accuser::Node(by) => !self.is_cut_off(*by),
-            Accuser::Successor => true,
-            Accuser::Client => false,
+        let counts = |reporter: &&FailureReporter| match reporter {
+            FailureReporter::Node(by) => !self.is_partitioned(*by),
+            FailureReporter::Successor => true,
+            FailureReporter::Client => false,
         };
-        watch.left
-            || watch.accusers.iter().filter(counts).count() >= 2
-            || (self.has_missed_a_beat(node, now) && !watch.accusers.is_empty())
+        history.is_shut_down
+            || history.reporters.iter().filter(counts).count() >= 2
+            || (self.has_missed_heartbeat(node, now) && !history.reporters.is_empty())
     }
 }
 
@@ -306,7 +316,7 @@ mod tests {
     use super::*;
 
     const N: NodeId = NodeId(1);
-    const TIMING: Timing = Timing {
+    const TIMING: DetectorTimeouts = DetectorTimeouts {
         heartbeat: Duration::from_secs(3),
         suspect: Duration::from_secs(10),
         dead: Duration::from_secs(30),
@@ -317,306 +327,306 @@ mod tests {
     }
 
     #[test]
-    fn who_is_about_to_come_back_is_given_the_whole_time_again() {
+    fn announced_return_restarts_dead_timeout() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
         for at in [29, 58] {
-            detector.expect(N, t0 + secs(at));
+            detector.expect_return(N, t0 + secs(at));
             assert_eq!(
-                detector.judge(N, Health::Suspect, false, t0 + secs(at + 30)),
+                detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(at + 30)),
                 None
             );
         }
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(89)),
-            Some(Health::Dead)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(89)),
+            Some(NodeLiveness::Dead)
         );
-        detector.expect(N, t0 + secs(90));
+        detector.expect_return(N, t0 + secs(90));
         assert_eq!(
-            detector.judge(N, Health::Dead, false, t0 + secs(91)),
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(91)),
             None,
-            "the word alone brings nobody back"
+            "an announcement does not revive a dead node"
         );
     }
 
     #[test]
-    fn silence_makes_suspect_then_dead_and_a_heartbeat_revives() {
+    fn timeouts_make_node_suspect_then_dead_and_heartbeat_revives_it() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0 + secs(1));
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(11)), None);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0 + secs(1));
+        assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(11)), None);
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(12)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(12)),
+            Some(NodeLiveness::Suspect)
         );
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(31)),
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(31)),
             None
         );
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(32)),
-            Some(Health::Dead)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(32)),
+            Some(NodeLiveness::Dead)
         );
-        detector.heard(N, t0 + secs(40));
+        detector.record_heartbeat(N, t0 + secs(40));
         assert_eq!(
-            detector.judge(N, Health::Dead, false, t0 + secs(40)),
-            Some(Health::Alive)
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(40)),
+            Some(NodeLiveness::Alive)
         );
     }
 
     #[test]
-    fn accusations_make_suspect_at_once_but_never_dead() {
+    fn failure_reports_make_node_suspect_but_never_dead() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
-        detector.accuse(N, Accuser::Node(NodeId(2)), t0 + secs(1));
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.report_failure(N, FailureReporter::Node(NodeId(2)), t0 + secs(1));
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
             None,
-            "one accuser, no beat missed"
+            "one reporter, no missed heartbeat"
         );
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(5)),
-            Some(Health::Suspect),
-            "and a beat missed"
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "one reporter and a missed heartbeat"
         );
-        detector.accuse(N, Accuser::Client, t0 + secs(1));
+        detector.report_failure(N, FailureReporter::Client, t0 + secs(1));
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(1)),
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
             None,
-            "it may only repeat that"
+            "a client may only be relaying the first report"
         );
-        detector.accuse(N, Accuser::Node(NodeId(3)), t0 + secs(1));
+        detector.report_failure(N, FailureReporter::Node(NodeId(3)), t0 + secs(1));
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(1)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            Some(NodeLiveness::Suspect)
         );
         for i in 0..100 {
-            detector.accuse(N, Accuser::Node(NodeId(100 + i)), t0 + secs(2));
+            detector.report_failure(N, FailureReporter::Node(NodeId(100 + i)), t0 + secs(2));
         }
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(2)),
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(2)),
             None
         );
-        detector.heard(N, t0 + secs(3));
+        detector.record_heartbeat(N, t0 + secs(3));
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(3)),
-            Some(Health::Alive)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(3)),
+            Some(NodeLiveness::Alive)
         );
         assert!(
-            detector.recently_accused(N, t0 + secs(4))
-                && !detector.recently_accused(N, t0 + secs(13))
+            detector.has_recent_failure_report(N, t0 + secs(4))
+                && !detector.has_recent_failure_report(N, t0 + secs(13))
         );
     }
 
     #[test]
-    fn nodes_that_are_cut_off_together_make_nobody_else_suspect() {
+    fn reports_from_partitioned_minority_are_ignored() {
         let long_ago = Instant::now();
-        let mut detector = Detector::new(TIMING, long_ago);
+        let mut detector = FailureDetector::new(TIMING, long_ago);
         let t0 = long_ago + secs(60);
-        // Dead nodes are not among the many that the two can reach.
+        // Dead nodes do not count as reachable peers.
         [NodeId(6), NodeId(7)]
             .into_iter()
-            .for_each(|dead| detector.heard(dead, long_ago));
+            .for_each(|dead| detector.record_heartbeat(dead, long_ago));
         let lost = [NodeId(2), NodeId(3)];
         let others = [N, NodeId(4), NodeId(5)];
         lost.iter()
             .chain(&others)
-            .for_each(|node| detector.heard(*node, t0));
+            .for_each(|node| detector.record_heartbeat(*node, t0));
         lost.iter()
-            .for_each(|node| detector.missed(*node, &others, t0));
+            .for_each(|node| detector.record_unreachable_peers(*node, &others, t0));
         others
             .iter()
-            .for_each(|node| detector.missed(*node, &lost, t0));
+            .for_each(|node| detector.record_unreachable_peers(*node, &lost, t0));
         assert!(
-            !detector.recently_accused(N, t0),
-            "placements do not avoid it either"
+            !detector.has_recent_failure_report(N, t0),
+            "placement does not avoid it either"
         );
-        let judge = |node: &NodeId| detector.judge(*node, Health::Alive, false, t0 + secs(1));
+        let judge = |node: &NodeId| detector.evaluate(*node, NodeLiveness::Alive, false, t0 + secs(1));
         assert_eq!(others.each_ref().map(judge), [None; 3]);
-        assert_eq!(lost.each_ref().map(judge), [Some(Health::Suspect); 2]);
+        assert_eq!(lost.each_ref().map(judge), [Some(NodeLiveness::Suspect); 2]);
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(5)),
-            Some(Health::Suspect),
-            "a beat was missed"
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "a heartbeat was missed"
         );
 
         let later = t0 + secs(20);
         lost.iter()
             .chain(&others)
-            .for_each(|node| detector.heard(*node, later));
+            .for_each(|node| detector.record_heartbeat(*node, later));
         lost.iter()
-            .for_each(|node| detector.missed(*node, &[N], later));
+            .for_each(|node| detector.record_unreachable_peers(*node, &[N], later));
         assert_eq!(
-            detector.judge(N, Health::Alive, false, later),
-            Some(Health::Suspect),
-            "they are believed again"
+            detector.evaluate(N, NodeLiveness::Alive, false, later),
+            Some(NodeLiveness::Suspect),
+            "their reports count again"
         );
     }
 
     #[test]
-    fn a_node_that_cannot_reach_silent_ones_is_still_believed() {
+    fn unreachable_unresponsive_peers_do_not_imply_partition() {
         let long_ago = Instant::now();
-        let mut detector = Detector::new(TIMING, long_ago);
+        let mut detector = FailureDetector::new(TIMING, long_ago);
         let t0 = long_ago + secs(60);
         let witnesses = [NodeId(2), NodeId(3)];
         let silent = NodeId(4);
-        detector.heard(silent, long_ago);
+        detector.record_heartbeat(silent, long_ago);
         witnesses
             .iter()
             .chain([&N])
-            .for_each(|node| detector.heard(*node, t0));
+            .for_each(|node| detector.record_heartbeat(*node, t0));
         witnesses
             .iter()
-            .for_each(|node| detector.missed(*node, &[silent, N], t0));
+            .for_each(|node| detector.record_unreachable_peers(*node, &[silent, N], t0));
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(1)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)),
+            Some(NodeLiveness::Suspect)
         );
     }
 
     #[test]
-    fn clients_alone_make_nobody_suspect_who_reports() {
+    fn client_reports_alone_do_not_make_responsive_node_suspect() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
         for _ in 0..9 {
-            detector.accuse(N, Accuser::Client, t0 + secs(1));
+            detector.report_failure(N, FailureReporter::Client, t0 + secs(1));
         }
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(1)), None);
+        assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(1)), None);
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(5)),
-            Some(Health::Suspect),
-            "a beat was missed"
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect),
+            "a heartbeat was missed"
         );
     }
 
     #[test]
-    fn silence_from_before_the_leader_listened_again_does_not_count() {
+    fn reset_timers_restarts_timeouts() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
-        detector.listen_anew(t0 + secs(100));
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.reset_timers(t0 + secs(100));
         assert_eq!(
-            detector.judge(N, Health::Dead, false, t0 + secs(100)),
+            detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(100)),
             None,
-            "that revives nobody"
+            "resetting the timers does not revive a dead node"
         );
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(110)),
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(110)),
             None
         );
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(111)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(111)),
+            Some(NodeLiveness::Suspect)
         );
     }
 
     #[test]
-    fn a_node_that_left_is_suspect_until_it_is_back() {
+    fn shut_down_node_is_suspect_until_next_heartbeat() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
-        detector.left(N);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
+        detector.record_shutdown(N);
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0),
+            Some(NodeLiveness::Suspect)
         );
-        detector.heard(N, t0 + secs(1));
+        detector.record_heartbeat(N, t0 + secs(1));
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(1)),
-            Some(Health::Alive)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(1)),
+            Some(NodeLiveness::Alive)
         );
     }
 
     #[test]
-    fn a_new_leader_keeps_the_dead_dead() {
+    fn new_leader_does_not_revive_dead_nodes() {
         let t0 = Instant::now();
-        let detector = Detector::new(TIMING, t0);
-        assert_eq!(detector.judge(N, Health::Dead, false, t0 + secs(1)), None);
+        let detector = FailureDetector::new(TIMING, t0);
+        assert_eq!(detector.evaluate(N, NodeLiveness::Dead, false, t0 + secs(1)), None);
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(1)),
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(1)),
             None,
-            "unheard: as it was"
+            "no heartbeat yet: unchanged"
         );
     }
 
     #[test]
-    fn an_excused_node_is_suspect_however_long_it_is_silent_and_dead_when_the_excuse_ends() {
+    fn node_in_maintenance_is_not_dead_until_maintenance_ends() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
         assert_eq!(
-            detector.judge(N, Health::Alive, true, t0 + secs(11)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, true, t0 + secs(11)),
+            Some(NodeLiveness::Suspect)
         );
         assert_eq!(
-            detector.judge(N, Health::Suspect, true, t0 + secs(500)),
+            detector.evaluate(N, NodeLiveness::Suspect, true, t0 + secs(500)),
             None
         );
         assert_eq!(
-            detector.judge(N, Health::Dead, true, t0 + secs(500)),
+            detector.evaluate(N, NodeLiveness::Dead, true, t0 + secs(500)),
             None,
-            "an excuse revives nobody"
+            "maintenance does not revive a dead node"
         );
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(500)),
-            Some(Health::Dead)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(500)),
+            Some(NodeLiveness::Dead)
         );
-        detector.heard(N, t0 + secs(501));
+        detector.record_heartbeat(N, t0 + secs(501));
         assert_eq!(
-            detector.judge(N, Health::Suspect, true, t0 + secs(501)),
-            Some(Health::Alive)
+            detector.evaluate(N, NodeLiveness::Suspect, true, t0 + secs(501)),
+            Some(NodeLiveness::Alive)
         );
     }
 
     #[test]
-    fn a_flapping_node_is_trusted_later_each_time_and_after_a_rest_again() {
+    fn hold_down_doubles_and_resets_after_stable_period() {
         let mut now = Instant::now();
-        let mut detector = Detector::new(TIMING, now);
-        let held = |detector: &Detector, now: Instant| {
+        let mut detector = FailureDetector::new(TIMING, now);
+        let held = |detector: &FailureDetector, now: Instant| {
             (0..2000)
                 .take_while(|s| detector.is_held_down(N, now + secs(*s)))
                 .count() as u64
         };
-        detector.returned(N, now);
-        assert_eq!(held(&detector, now), 0, "a restart is no offence");
+        detector.record_return(N, now);
+        assert_eq!(held(&detector, now), 0, "a single restart causes no hold-down");
         for expected in [20, 40, 80, 160, 320, 640, 900, 900] {
             now += secs(60);
-            detector.returned(N, now);
+            detector.record_return(N, now);
             assert_eq!(held(&detector, now), expected);
         }
         now += FLAP_RESET_TIME + secs(1);
-        detector.returned(N, now);
+        detector.record_return(N, now);
         assert_eq!(held(&detector, now), 0);
-        detector.returned(N, now + secs(1));
+        detector.record_return(N, now + secs(1));
         assert_eq!(held(&detector, now + secs(1)), 20);
     }
 
     #[test]
-    fn a_node_that_reports_and_cannot_be_reached_does_not_come_and_go_with_each_heartbeat() {
+    fn unreachable_node_does_not_flap_with_every_heartbeat() {
         let mut now = Instant::now();
-        let mut detector = Detector::new(TIMING, now);
-        let mut health = Health::Alive;
+        let mut detector = FailureDetector::new(TIMING, now);
+        let mut health = NodeLiveness::Alive;
         let mut changes = 0;
         for _ in 0..1200 {
             // While the node counts as alive, others try to reach it every second and fail; a heartbeat arrives every
             // third second.
             now += secs(1);
-            if health == Health::Alive {
-                detector.accuse(N, Accuser::Node(NodeId(2)), now);
-                detector.accuse(N, Accuser::Node(NodeId(3)), now);
+            if health == NodeLiveness::Alive {
+                detector.report_failure(N, FailureReporter::Node(NodeId(2)), now);
+                detector.report_failure(N, FailureReporter::Node(NodeId(3)), now);
             }
-            if let Some(next) = detector.judge(N, health, false, now) {
+            if let Some(next) = detector.evaluate(N, health, false, now) {
                 health = next;
                 changes = changes + 1;
             }
-            detector.heard(N, now);
-            if let Some(next) = detector.judge(N, health, false, now) {
+            detector.record_heartbeat(N, now);
+            if let Some(next) = detector.evaluate(N, health, false, now) {
                 health = next;
                 changes = changes + 1;
-                detector.returned(N, now);
+                detector.record_return(N, now);
             }
         }
         assert!(
@@ -626,39 +636,39 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_makes_suspect_only_a_node_that_missed_a_beat() {
+    fn address_conflict_makes_node_suspect_only_after_missed_heartbeat() {
         let t0 = Instant::now();
-        let mut detector = Detector::new(TIMING, t0);
-        detector.heard(N, t0);
+        let mut detector = FailureDetector::new(TIMING, t0);
+        detector.record_heartbeat(N, t0);
         for _ in 0..9 {
-            detector.accuse(N, Accuser::Successor, t0 + secs(1));
+            detector.report_failure(N, FailureReporter::Successor, t0 + secs(1));
         }
-        assert_eq!(detector.judge(N, Health::Alive, false, t0 + secs(4)), None);
+        assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(4)), None);
         assert_eq!(
-            detector.judge(N, Health::Alive, false, t0 + secs(5)),
-            Some(Health::Suspect)
+            detector.evaluate(N, NodeLiveness::Alive, false, t0 + secs(5)),
+            Some(NodeLiveness::Suspect)
         );
-        detector.heard(N, t0 + secs(5));
+        detector.record_heartbeat(N, t0 + secs(5));
         assert_eq!(
-            detector.judge(N, Health::Suspect, false, t0 + secs(5)),
-            Some(Health::Alive)
+            detector.evaluate(N, NodeLiveness::Suspect, false, t0 + secs(5)),
+            Some(NodeLiveness::Alive)
         );
     }
 
     #[derive(Debug, Clone)]
     enum Event {
-        Heard(u32),
-        Accuse(u32, u32),
-        Left(u32),
+        Heartbeat(u32),
+        ReportFailure(u32, u32),
+        Shutdown(u32),
         NewLeader,
         Wait(u64),
     }
 
     fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
-            (0..4u32).prop_map(Event::Heard),
-            (0..4u32, 0..4u32).prop_map(|(a, b)| Event::Accuse(a, b)),
-            (0..4u32).prop_map(Event::Left),
+            (0..4u32).prop_map(Event::Heartbeat),
+            (0..4u32, 0..4u32).prop_map(|(a, b)| Event::ReportFailure(a, b)),
+            (0..4u32).prop_map(Event::Shutdown),
             Just(Event::NewLeader),
             (0..12_000u64).prop_map(Event::Wait),
         ]
@@ -668,21 +678,21 @@ mod tests {
         /// However irregular heartbeats are, a node that sends one within each suspect time stays alive, even if
         /// leaders change.
         #[test]
-        fn who_is_heard_in_time_is_never_suspected(
+        fn timely_heartbeats_keep_node_alive(
             gaps_ms in proptest::collection::vec(0..10_000u64, 1..100),
             leader_changes in proptest::collection::vec(any::<bool>(), 100),
         ) {
             let mut now = Instant::now();
-            let mut detector = Detector::new(TIMING, now);
-            detector.heard(N, now);
+            let mut detector = FailureDetector::new(TIMING, now);
+            detector.record_heartbeat(N, now);
             for (gap, change) in gaps_ms.into_iter().zip(leader_changes) {
                 now += Duration::from_millis(gap);
-                prop_assert_eq!(detector.judge(N, Health::Alive, false, now), None);
+                prop_assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, now), None);
                 if change {
-                    detector = Detector::new(TIMING, now);
-                    prop_assert_eq!(detector.judge(N, Health::Alive, false, now), None);
+                    detector = FailureDetector::new(TIMING, now);
+                    prop_assert_eq!(detector.evaluate(N, NodeLiveness::Alive, false, now), None);
                 }
-                detector.heard(N, now);
+                detector.record_heartbeat(N, now);
             }
         }
 
@@ -690,11 +700,11 @@ mod tests {
         #[test]
         fn hold_downs_grow_and_are_bounded(gaps_s in proptest::collection::vec(0..600u64, 1..40)) {
             let mut now = Instant::now();
-            let mut detector = Detector::new(TIMING, now);
+            let mut detector = FailureDetector::new(TIMING, now);
             let mut until = now;
             for gap in gaps_s {
                 now += secs(gap);
-                detector.returned(N, now);
+                detector.record_return(N, now);
                 prop_assert!(!detector.is_held_down(N, now + HOLD_MAX));
                 if until > now {
                     prop_assert!(detector.is_held_down(N, until - Duration::from_millis(1)));
@@ -704,45 +714,45 @@ mod tests {
         }
 
         #[test]
-        fn nobody_dies_but_by_silence_under_this_leader(events in proptest::collection::vec(event(), 1..80)) {
+        fn only_dead_timeout_under_this_leader_makes_node_dead(events in proptest::collection::vec(event(), 1..80)) {
             let mut now = Instant::now();
-            let mut detector = Detector::new(TIMING, now);
+            let mut detector = FailureDetector::new(TIMING, now);
             let mut since = now;
-            let mut agreed = [Health::Alive; 4];
+            let mut agreed = [NodeLiveness::Alive; 4];
             let mut heard = [now; 4];
             for event in events {
                 match event {
-                    Event::Heard(n) => {
-                        detector.heard(NodeId(n), now);
+                    Event::Heartbeat(n) => {
+                        detector.record_heartbeat(NodeId(n), now);
                         heard[n as usize] = now;
                     }
-                    Event::Accuse(n, by) => detector.accuse(NodeId(n), Accuser::Node(NodeId(by)), now),
-                    Event::Left(n) => detector.left(NodeId(n)),
+                    Event::ReportFailure(n, by) => detector.report_failure(NodeId(n), FailureReporter::Node(NodeId(by)), now),
+                    Event::Shutdown(n) => detector.record_shutdown(NodeId(n)),
                     Event::NewLeader => {
-                        detector = Detector::new(TIMING, now);
+                        detector = FailureDetector::new(TIMING, now);
                         since = now;
                     }
                     Event::Wait(ms) => now += Duration::from_millis(ms),
                 }
                 for n in 0..4u32 {
                     let i = n as usize;
-                    if let Some(next) = detector.judge(NodeId(n), agreed[i], false, now) {
-                        if next == Health::Dead {
+                    if let Some(next) = detector.evaluate(NodeId(n), agreed[i], false, now) {
+                        if next == NodeLiveness::Dead {
                             prop_assert!(now - heard[i].max(since) > TIMING.dead);
-                            prop_assert!(now - since > TIMING.dead, "within the grace period of a new leader");
+                            prop_assert!(now - since > TIMING.dead, "dead within the grace period of a new leader");
                         }
-                        if next == Health::Alive {
+                        if next == NodeLiveness::Alive {
                             prop_assert!(now - heard[i] <= TIMING.suspect);
-                            detector.returned(NodeId(n), now);
+                            detector.record_return(NodeId(n), now);
                         }
                         agreed[i] = next;
                     }
-                    prop_assert_eq!(detector.judge(NodeId(n), agreed[i], false, now), None, "judgements are stable");
+                    prop_assert_eq!(detector.evaluate(NodeId(n), agreed[i], false, now), None, "the result is stable");
                     let silence = now - heard[i].max(since);
                     if silence > TIMING.dead {
-                        prop_assert_eq!(agreed[i], Health::Dead, "silence always kills");
+                        prop_assert_eq!(agreed[i], NodeLiveness::Dead, "the dead timeout always applies");
                     } else if silence > TIMING.suspect {
-                        prop_assert!(agreed[i] != Health::Alive, "a silent node is not trusted");
+                        prop_assert!(agreed[i] != NodeLiveness::Alive, "the suspect timeout always applies");
                     }
                 }
             }

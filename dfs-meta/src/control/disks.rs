@@ -1,8 +1,8 @@
-//! What nodes report about their disks, and what they are told about scrubs.
+//! Volume status reported by storage nodes, and scrub commands for them.
 //!
-//! All of this is soft state. A notice arrives twice if the answer to its heartbeat was lost; the event log then has it
-//! once, as long as the same leader receives both. An order that a node has not carried out yet is lost together with
-//! the leader: whoever gave it waits for [`ScrubNode::order_taken`] and repeats it.
+//! A volume event is retransmitted if its heartbeat response was lost, and is deduplicated as long
+//! as the same leader receives both. A scrub command that a node has not executed yet is lost on
+//! failover; `dfsctl` waits for [`NodeScrubStatus::executed_command`] and retries.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -11,78 +11,78 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode, NodeId,
-    crash::{self, Point},
-    disk::{DiskEvent, DiskNotice, DiskReport, ScrubOrder, ScrubVerb},
+    failpoint::{self, Failpoint},
+    disk_report::{DiskEventKind, DiskEvent, DiskReport, ScrubCommand, ScrubAction},
 };
 use dfs_proto::status::RpcError;
 
 use super::Handle;
 use crate::fsm::{Command, Fact, Node};
 
-/// Most notices remembered for each node, to recognize those that arrive twice.
-const NOTICES_MAX: usize = 64;
+/// Maximum number of events kept per node for deduplication.
+const EVENTS_MAX: usize = 64;
 /// Most chunks in one command.
 const COMMAND_CHUNKS_MAX: usize = 4096;
 
-/// A bad copy that its node has quarantined.
+/// A corrupt replica that its node has quarantined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quarantined {
+pub struct QuarantinedReplica {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The data directory that it was in.
+    /// Path of the volume.
     pub disk: String,
-    /// What its node found wrong with it.
+    /// The node's description of the corruption.
     pub reason: String,
 }
 
-/// The disks of one node.
+/// The volumes of one node.
 #[derive(Debug, Default)]
-pub(super) struct OfNode {
+pub(super) struct NodeVolumes {
     pub(super) reports: Vec<DiskReport>,
-    notices: VecDeque<DiskNotice>,
-    order_taken: u64,
-    order: Option<ScrubOrder>,
-    /// When a disk that had failed last came back.
+    notices: VecDeque<DiskEvent>,
+    executed_command: u64,
+    command: Option<ScrubCommand>,
+    /// When a failed volume last recovered.
     returned: Option<Instant>,
 }
 
-/// The disks of all nodes.
+/// The volumes of all nodes.
 #[derive(Debug, Default)]
-pub(super) struct Disks {
-    nodes: HashMap<NodeId, OfNode>,
-    /// Largest number of an order that was given or reported.
-    last_order: u64,
+pub(super) struct VolumeTable {
+    nodes: HashMap<NodeId, NodeVolumes>,
+    /// Highest scrub command id that was issued or reported.
+    last_command: u64,
 }
 
-/// A node and its scrubs, for the administrator.
+/// The scrub status of a node.
 #[derive(Clone, Debug)]
-pub struct ScrubNode {
-    /// Its disks according to its last report; empty until it has reported.
+pub struct NodeScrubStatus {
+    /// Its volumes according to its last heartbeat; empty before the first one.
     pub disks: Vec<DiskReport>,
-    /// Number of the last order that it has carried out.
-    pub order_taken: u64,
-    /// Number of the order that it has not carried out yet; 0 for none.
-    pub order_pending: u64,
-    /// Reported copies that it has not checked yet.
-    pub checks: usize,
+    /// Id of the last command that it has executed.
+    pub executed_command: u64,
+    /// Id of the command that it has not executed yet; 0 for none.
+    pub pending_command: u64,
+    /// Number of reported replicas that it has yet to verify.
+    pub pending_verifications: usize,
 }
 
-impl Disks {
-    /// The first order gets a number after `last`.
+impl VolumeTable {
+    /// Command ids start after `last`.
     pub(super) fn new(last: u64) -> Self {
         Self {
             nodes: HashMap::new(),
-            last_order: last,
+            last_command: last,
         }
     }
 
-    /// Takes the state of the disks from a heartbeat. Returns whether one of them has failed that had not failed in the
-    /// last report to this leader.
-    pub(super) fn heard(
+    /// Stores the volume status from a heartbeat. Returns whether a volume has failed since the
+    /// previous heartbeat to this leader.
+    pub(super) fn update(
         &mut self,
         node: NodeId,
         reports: Vec<DiskReport>,
-        order_taken: u64,
+        executed_command: u64,
     ) -> bool {
         let known = self.nodes.entry(node).or_default();
         let had_failed = |disk: &DiskReport| {
@@ -91,57 +91,57 @@ impl Disks {
                 .iter()
                 .any(|old| old.id == disk.id && old.failure.is_some())
         };
-        let is_news = reports
+        let has_new_failure = reports
             .iter()
             .any(|disk| disk.failure.is_some() && !had_failed(disk));
         known.reports = reports;
-        known.order_taken = order_taken;
-        self.last_order = self.last_order.max(order_taken);
-        if known.order.is_some_and(|order| order.number == order_taken) {
-            known.order = None;
+        known.executed_command = executed_command;
+        self.last_command = self.last_command.max(executed_command);
+        if known.command.is_some_and(|order| order.seq == executed_command) {
+            known.command = None;
         }
-        is_news
+        has_new_failure
     }
 
-    /// Gives an order to `nodes`, with a number that none of them has taken yet.
-    fn give(&mut self, verb: ScrubVerb, nodes: &[NodeId]) -> u64 {
-        self.last_order += 1;
-        let number = self.last_order;
+    /// Queues a scrub command for `nodes`, and returns its id.
+    fn issue_command(&mut self, verb: ScrubAction, nodes: &[NodeId]) -> u64 {
+        self.last_command += 1;
+        let number = self.last_command;
         for node in nodes {
-            self.nodes.entry(*node).or_default().order = Some(ScrubOrder { number, verb });
+            self.nodes.entry(*node).or_default().command = Some(ScrubCommand { seq: number, action: verb });
         }
         number
     }
 
-    /// The notices that were not received before.
-    fn news(&mut self, node: NodeId, notices: Vec<DiskNotice>) -> Vec<DiskNotice> {
+    /// Returns the events that were not received before.
+    fn deduplicate(&mut self, node: NodeId, notices: Vec<DiskEvent>) -> Vec<DiskEvent> {
         let known = &mut self.nodes.entry(node).or_default().notices;
         let mut news = Vec::new();
         for notice in notices {
             if known.contains(&notice) {
                 continue;
             }
-            // A disk that repeatedly fails and returns is news each time.
-            if !matches!(notice.what, DiskEvent::Pass(_)) {
-                known.retain(|old| old.id != notice.id || matches!(old.what, DiskEvent::Pass(_)));
+            // Every failure and recovery of a flapping volume is a new event.
+            if !matches!(notice.kind, DiskEventKind::Pass(_)) {
+                known.retain(|old| old.id != notice.id || matches!(old.kind, DiskEventKind::Pass(_)));
             }
             known.push_back(notice.clone());
             news.push(notice);
         }
-        known.drain(..known.len().saturating_sub(NOTICES_MAX));
+        known.drain(..known.len().saturating_sub(EVENTS_MAX));
         news
     }
 
-    /// Whether no disk of `node` came back within `grace`. A disk that repeatedly fails and returns must not cause
-    /// copies elsewhere to be deleted.
-    pub(super) fn are_at_rest(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
+    /// Returns whether no volume of `node` has recovered within `grace`. A flapping volume must not
+    /// cause replicas elsewhere to be trimmed.
+    pub(super) fn is_stable(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
         let returned = self.nodes.get(&node).and_then(|known| known.returned);
         returned.is_none_or(|at| now.saturating_duration_since(at) >= grace)
     }
 
-    /// The order that `node` has not carried out yet.
-    pub(super) fn order(&self, node: NodeId) -> Option<ScrubOrder> {
-        self.nodes.get(&node).and_then(|known| known.order)
+    /// Returns the scrub command that `node` has not executed yet.
+    pub(super) fn pending_command(&self, node: NodeId) -> Option<ScrubCommand> {
+        self.nodes.get(&node).and_then(|known| known.command)
     }
 
     pub(super) fn reports(&self, node: NodeId) -> Vec<DiskReport> {
@@ -161,18 +161,18 @@ impl Handle {
     pub(super) async fn take_disks(
         &self,
         node: NodeId,
-        quarantined: Vec<Quarantined>,
-        notices: Vec<DiskNotice>,
+        quarantined: Vec<QuarantinedReplica>,
+        notices: Vec<DiskEvent>,
     ) -> Result<(), RpcError> {
-        for DiskNotice {
-            path: disk, what, ..
-        } in self.lead(|soft, _| soft.disks.news(node, notices))?
+        for DiskEvent {
+            path: disk, kind: what, ..
+        } in self.lead(|soft, _| soft.disks.deduplicate(node, notices))?
         {
             match what {
-                DiskEvent::Failed { reason, copies } => {
+                DiskEventKind::Failed { reason, replicas: copies } => {
                     let lost_ns = self.inner.raft.now_ns();
                     self.lead(|soft, now| soft.lost_disk(node, lost_ns, now))?;
-                    tracing::warn!(%node, disk, reason, copies, "a disk of a storage node failed");
+                    tracing::warn!(%node, disk, reason, copies, "a volume of a storage node failed");
                     self.record_event(Fact::DiskFailed {
                         node,
                         disk,
@@ -180,15 +180,15 @@ impl Handle {
                         copies,
                     });
                 }
-                DiskEvent::Returned => {
+                DiskEventKind::Returned => {
                     self.lead(|soft, now| {
                         soft.disks.nodes.entry(node).or_default().returned = Some(now);
                         // The node names again what is still missing.
-                        soft.lost.forget_node(node);
+                        soft.lost.remove_node(node);
                     })?;
                     self.record_event(Fact::DiskReturned { node, disk });
                 }
-                DiskEvent::Pass(pass) => {
+                DiskEventKind::Pass(pass) => {
                     let took_s = u64::try_from(
                         pass.ended_ns.saturating_sub(pass.started_ns) / 1_000_000_000,
                     )
@@ -216,13 +216,13 @@ impl Handle {
     async fn take_quarantined(
         &self,
         node: NodeId,
-        copies: Vec<Quarantined>,
+        copies: Vec<QuarantinedReplica>,
     ) -> Result<(), RpcError> {
         if copies.is_empty() {
             return Ok(());
         }
         let chunks: Vec<ChunkId> = copies.iter().map(|copy| copy.chunk).collect();
-        let (known, last): (HashSet<ChunkId>, HashSet<ChunkId>) = self.inner.raft.peek(|state| {
+        let (known, last): (HashSet<ChunkId>, HashSet<ChunkId>) = self.inner.raft.read_local(|state| {
             let known = chunks.iter().filter(|id| {
                 state
                     .chunk(**id)
@@ -237,14 +237,14 @@ impl Handle {
         self.lead(|soft, now| {
             self.note_lost(soft, node, &chunks);
             for chunk in &chunks {
-                soft.checks.settle(node, *chunk);
-                soft.unknown.forget(node, *chunk);
+                soft.checks.complete(node, *chunk);
+                soft.unknown.remove(node, *chunk);
                 if soft.trimmed.remove(&(node, *chunk)).is_some() {
-                    soft.planner.trust(*chunk, node);
+                    soft.planner.unblock_target(*chunk, node);
                 }
             }
-            soft.planner.lost(&chunks, now);
-            soft.trimmer.forget_all(&chunks);
+            soft.planner.end_grace(&chunks, now);
+            soft.trimmer.cancel_all(&chunks);
         })?;
         let recorded: Vec<ChunkId> = chunks
             .into_iter()
@@ -256,9 +256,9 @@ impl Handle {
                 chunks: chunks.to_vec(),
             })
             .await?;
-            crash::point(Point::BadCopyDropped);
+            failpoint::hit(Failpoint::CorruptReplicaDropped);
         }
-        for Quarantined {
+        for QuarantinedReplica {
             chunk,
             disk,
             reason,
@@ -267,9 +267,9 @@ impl Handle {
             if known.contains(&chunk) {
                 let last = last.contains(&chunk);
                 if last {
-                    tracing::error!(%chunk, %node, reason, "the last live copy of a chunk is bad and was set aside");
+                    tracing::error!(%chunk, %node, reason, "the last live replica of a chunk is corrupt and was quarantined");
                 } else {
-                    tracing::warn!(%chunk, %node, reason, "a copy of a chunk is bad and was set aside");
+                    tracing::warn!(%chunk, %node, reason, "a replica is corrupt and was quarantined");
                 }
                 self.record_event(Fact::CopyCorrupt {
                     chunk,
@@ -304,17 +304,17 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn scrubs(&self, nodes: &[Node]) -> Result<Vec<ScrubNode>, RpcError> {
+    pub fn scrubs(&self, nodes: &[Node]) -> Result<Vec<NodeScrubStatus>, RpcError> {
         self.lead(|soft, _| {
-            let of_node = |node: &Node| ScrubNode {
+            let of_node = |node: &Node| NodeScrubStatus {
                 disks: soft.disks.reports(node.id),
-                order_taken: soft
+                executed_command: soft
                     .disks
                     .nodes
                     .get(&node.id)
-                    .map_or(0, |known| known.order_taken),
-                order_pending: soft.disks.order(node.id).map_or(0, |order| order.number),
-                checks: soft.checks.waiting(node.id),
+                    .map_or(0, |known| known.executed_command),
+                pending_command: soft.disks.pending_command(node.id).map_or(0, |order| order.seq),
+                pending_verifications: soft.checks.len_for(node.id),
             };
             nodes.iter().map(of_node).collect()
         })
@@ -324,16 +324,16 @@ impl Handle {
     /// heartbeats. Returns the number of the order and the nodes that receive it.
     ///
     /// # Errors
-    /// `NotFound` for a node that is not registered, or an error of [`crate::raft::Handle::read`].
+    /// `NotFound` for a node that is not registered, or an error of [`crate::raft::Handle::read_linearizable`].
     pub async fn order_scrub(
         &self,
-        verb: ScrubVerb,
+        verb: ScrubAction,
         nodes: &[NodeId],
     ) -> Result<(u64, Vec<NodeId>), RpcError> {
         let known: Vec<NodeId> = self
             .inner
             .raft
-            .read(|state| state.nodes().map(|node| node.id).collect())
+            .read_linearizable(|state| state.nodes().map(|node| node.id).collect())
             .await?;
         if let Some(unknown) = nodes.iter().find(|node| !known.contains(node)) {
             return Err(RpcError::new(
@@ -346,12 +346,12 @@ impl Handle {
         } else {
             nodes.to_vec()
         };
-        let number = self.lead(|soft, _| soft.disks.give(verb, &told))?;
+        let number = self.lead(|soft, _| soft.disks.issue_command(verb, &told))?;
         tracing::info!(
             ?verb,
             number,
             nodes = told.len(),
-            "nodes are told about their scrubs"
+            "scrub command issued"
         );
         Ok((number, told))
     }
@@ -359,63 +359,63 @@ impl Handle {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{Uuid, disk::ScrubPass};
+    use dfs_common::{Uuid, disk_report::ScrubPass};
 
     use super::*;
 
     #[test]
-    fn a_notice_that_comes_twice_is_news_once_and_a_change_back_is_news() {
-        let mut disks = Disks::default();
+    fn retransmitted_events_are_deduplicated_but_repeated_failures_are_not() {
+        let mut disks = VolumeTable::default();
         let node = NodeId(1);
-        let notice = |what| DiskNotice {
+        let notice = |what| DiskEvent {
             id: Uuid([1; 16]),
             path: "/d".into(),
-            what,
+            kind: what,
         };
         let failed = || {
-            notice(DiskEvent::Failed {
+            notice(DiskEventKind::Failed {
                 reason: "EIO".into(),
-                copies: 1,
+                replicas: 1,
             })
         };
         let pass = || {
-            notice(DiskEvent::Pass(ScrubPass {
+            notice(DiskEventKind::Pass(ScrubPass {
                 ended_ns: 5,
                 ..ScrubPass::default()
             }))
         };
-        assert_eq!(disks.news(node, vec![failed(), pass()]).len(), 2);
-        assert_eq!(disks.news(node, vec![failed(), pass()]).len(), 0);
-        assert_eq!(disks.news(node, vec![notice(DiskEvent::Returned)]).len(), 1);
+        assert_eq!(disks.deduplicate(node, vec![failed(), pass()]).len(), 2);
+        assert_eq!(disks.deduplicate(node, vec![failed(), pass()]).len(), 0);
+        assert_eq!(disks.deduplicate(node, vec![notice(DiskEventKind::Returned)]).len(), 1);
         assert_eq!(
-            disks.news(node, vec![failed(), pass()]).len(),
+            disks.deduplicate(node, vec![failed(), pass()]).len(),
             1,
             "it failed again"
         );
-        assert_eq!(disks.news(node, vec![notice(DiskEvent::Returned)]).len(), 1);
-        let both = vec![failed(), notice(DiskEvent::Returned)];
+        assert_eq!(disks.deduplicate(node, vec![notice(DiskEventKind::Returned)]).len(), 1);
+        let both = vec![failed(), notice(DiskEventKind::Returned)];
         assert_eq!(
-            disks.news(node, both).len(),
+            disks.deduplicate(node, both).len(),
             2,
-            "it failed and returned while metadata was away"
+            "it failed and recovered while there was no leader"
         );
     }
 
     #[test]
-    fn an_order_is_repeated_until_it_was_taken() {
-        let mut disks = Disks::new(6);
+    fn scrub_command_is_repeated_until_executed() {
+        let mut disks = VolumeTable::new(6);
         let node = NodeId(1);
-        let order = ScrubOrder {
-            number: 7,
-            verb: ScrubVerb::Pause,
+        let order = ScrubCommand {
+            seq: 7,
+            action: ScrubAction::Pause,
         };
-        assert_eq!(disks.give(order.verb, &[node]), order.number);
-        disks.heard(node, vec![], 6);
-        assert_eq!(disks.order(node), Some(order));
-        disks.heard(node, vec![], 7);
-        assert_eq!(disks.order(node), None);
-        // It has taken an order of an earlier leader, whose clock was ahead.
-        disks.heard(node, vec![], 20);
-        assert_eq!(disks.give(ScrubVerb::Resume, &[node]), 21);
+        assert_eq!(disks.issue_command(order.action, &[node]), order.seq);
+        disks.update(node, vec![], 6);
+        assert_eq!(disks.pending_command(node), Some(order));
+        disks.update(node, vec![], 7);
+        assert_eq!(disks.pending_command(node), None);
+        // The node has executed a command of an earlier leader whose clock was ahead.
+        disks.update(node, vec![], 20);
+        assert_eq!(disks.issue_command(ScrubAction::Resume, &[node]), 21);
     }
 }

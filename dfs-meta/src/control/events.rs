@@ -1,10 +1,10 @@
-//! Collects what the leader observes for the event log, and proposes it at most once a second.
+//! Batches the leader's observations for the event log, and proposes them at most once per second.
 //!
-//! A storm of events (a disk on which every chunk is bad, a repair of a million chunks) must not flood the Raft log. So
-//! facts of one kind about the same thing are added up, progress is reported for periods of several seconds, and facts
-//! that do not fit are only counted. What a full cluster causes again and again for days is reported once a minute, so
-//! that it does not push everything else out of the event log. Facts that are not proposed yet are lost with the
-//! leadership. That is acceptable, because they are only meant for people and nothing depends on them.
+//! An event storm (a volume on which every chunk is corrupt, a repair of a million chunks) must not
+//! flood the Raft log. Events of the same kind and subject are merged, progress is aggregated over
+//! several seconds, and overflow is only counted. Events that a full cluster causes continuously
+//! are limited to one per minute, so that they do not displace everything else. Unproposed events
+//! are lost on failover, which is acceptable because they are only informational.
 
 use std::{
     collections::HashMap,
@@ -20,28 +20,28 @@ use tokio_util::sync::CancellationToken;
 use super::Handle;
 use crate::fsm::{Command, Fact};
 
-/// Shortest time between two log entries with events.
+/// Minimum interval between two log entries with events.
 const ENTRY_GAP: Duration = Duration::from_secs(1);
-/// Most different facts that wait for the next entry. Any others are only counted.
-const WAITING_MAX: usize = 256;
-/// Progress is reported after this long without an addition,
+/// Maximum number of distinct queued events. Further events are only counted.
+const QUEUE_MAX: usize = 256;
+/// Aggregated progress is reported after this long without an update.
 const PROGRESS_IDLE: Duration = Duration::from_secs(1);
-/// or this long after its beginning.
+/// Aggregated progress is reported at the latest this long after its first update.
 const PROGRESS_SPAN: Duration = Duration::from_secs(10);
-/// Shortest time between two reports of what happens again and again.
+/// Minimum interval between two recurring events of the same kind.
 const REPEAT_GAP: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-struct Waiting {
-    fact: Fact,
-    /// When the first of these facts came in or, if that is later, when its kind may be reported again.
+struct QueuedEvent {
+    event: Fact,
+    /// When the first merged event arrived or, if later, when its kind's rate limit expires.
     first: Instant,
     last: Instant,
 }
 
-impl Waiting {
+impl QueuedEvent {
     fn due(&self) -> Instant {
-        match self.fact {
+        match self.event {
             Fact::RepairProgress { .. } | Fact::RebalanceProgress { .. } => {
                 (self.last + PROGRESS_IDLE).min(self.first + PROGRESS_SPAN)
             }
@@ -50,33 +50,33 @@ impl Waiting {
     }
 }
 
-/// Collects facts until they are proposed. Pure: the clock comes in with each call.
+/// Queues and merges events. Pure: the caller passes the time.
 #[derive(Debug, Default)]
-struct Gatherer {
-    waiting: Vec<Waiting>,
+struct EventBatcher {
+    queue: Vec<QueuedEvent>,
     dropped: u64,
     last_entry: Option<Instant>,
-    /// When these kinds may be reported again.
-    held: HashMap<&'static str, Instant>,
+    /// When the rate limit of each recurring kind expires.
+    rate_limited: HashMap<&'static str, Instant>,
 }
 
-impl Gatherer {
-    fn push(&mut self, fact: Fact, now: Instant) {
-        let mut fact = fact;
-        for earlier in self.waiting.iter_mut().rev() {
-            match earlier.fact.absorb(fact) {
+impl EventBatcher {
+    fn push(&mut self, event: Fact, now: Instant) {
+        let mut event = event;
+        for earlier in self.queue.iter_mut().rev() {
+            match earlier.event.absorb(event) {
                 Ok(()) => {
                     earlier.last = now;
                     return;
                 }
-                Err(itself) => fact = itself,
+                Err(itself) => event = itself,
             }
         }
-        if self.waiting.len() < WAITING_MAX {
-            let until = self.held.get(fact.kind()).filter(|_| is_repeated(&fact));
+        if self.queue.len() < QUEUE_MAX {
+            let until = self.rate_limited.get(event.kind()).filter(|_| is_recurring(&event));
             let first = until.map_or(now, |until| now.max(*until));
-            self.waiting.push(Waiting {
-                fact,
+            self.queue.push(QueuedEvent {
+                event,
                 first,
                 last: now,
             });
@@ -87,57 +87,57 @@ impl Gatherer {
 
     /// When the next entry should be proposed.
     fn due(&self) -> Option<Instant> {
-        let first = self.waiting.iter().map(Waiting::due).min()?;
+        let first = self.queue.iter().map(QueuedEvent::due).min()?;
         Some(
             self.last_entry
                 .map_or(first, |last| first.max(last + ENTRY_GAP)),
         )
     }
 
-    /// The facts of the next entry: all that are waiting, so that their order is kept, except those of a kind that was
-    /// reported a moment ago.
+    /// Takes the events for the next entry: all queued ones, to preserve their order, except those
+    /// that are rate-limited.
     fn take(&mut self, now: Instant) -> Vec<Fact> {
         self.last_entry = Some(now);
         let (held, due): (Vec<_>, Vec<_>) = self
-            .waiting
+            .queue
             .drain(..)
             .partition(|waiting| waiting.first > now);
-        self.waiting = held;
-        let mut facts: Vec<Fact> = due.into_iter().map(|waiting| waiting.fact).collect();
+        self.queue = held;
+        let mut facts: Vec<Fact> = due.into_iter().map(|waiting| waiting.event).collect();
         let repeated = facts
             .iter()
-            .filter(|fact| is_repeated(fact))
-            .map(|fact| (fact.kind(), now + REPEAT_GAP));
-        self.held.extend(repeated);
+            .filter(|event| is_recurring(event))
+            .map(|event| (event.kind(), now + REPEAT_GAP));
+        self.rate_limited.extend(repeated);
         let dropped = std::mem::take(&mut self.dropped);
         facts.extend((dropped > 0).then_some(Fact::EventsDropped { events: dropped }));
         facts
     }
 }
 
-/// Whether a full cluster causes this all the time.
-fn is_repeated(fact: &Fact) -> bool {
-    match fact {
+/// Returns whether a full cluster causes this event continuously.
+fn is_recurring(event: &Fact) -> bool {
+    match event {
         Fact::RepairFailed { reason, .. } => reason.starts_with(&ErrorCode::NoSpace.to_string()),
-        fact => matches!(fact, Fact::TrashFreedEarly { .. }),
+        event => matches!(event, Fact::TrashFreedEarly { .. }),
     }
 }
 
 /// The gatherer, and a signal for new facts.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    gatherer: Mutex<Gatherer>,
+    batcher: Mutex<EventBatcher>,
     pushed: Notify,
 }
 
 impl Recorder {
-    fn with<R>(&self, f: impl FnOnce(&mut Gatherer) -> R) -> R {
-        f(&mut self.gatherer.lock())
+    fn with<R>(&self, f: impl FnOnce(&mut EventBatcher) -> R) -> R {
+        f(&mut self.batcher.lock())
     }
 
     /// Drops all waiting facts, because this node no longer leads.
     pub(super) fn forget(&self) {
-        self.with(|gatherer| *gatherer = Gatherer::default());
+        self.with(|batcher| *batcher = EventBatcher::default());
     }
 }
 
@@ -145,11 +145,11 @@ impl Handle {
     /// Adds something that this leader observed to the event log, within about a second. Never fails and never waits.
     /// Does nothing on a node that does not lead. The effects of commands are recorded by the state machine itself, not
     /// here.
-    pub fn record_event(&self, fact: Fact) {
+    pub fn record_event(&self, event: Fact) {
         if self.inner.leadership.borrow().is_leader {
             self.inner
                 .recorder
-                .with(|gatherer| gatherer.push(fact, Instant::now()));
+                .with(|batcher| batcher.push(event, Instant::now()));
             self.inner.recorder.pushed.notify_one();
         }
     }
@@ -170,12 +170,12 @@ impl Handle {
     /// # Errors
     /// The errors of [`crate::raft::Handle::propose`].
     pub async fn enter_events(&self) -> Result<(), RpcError> {
-        let facts = self
+        let events = self
             .inner
             .recorder
-            .with(|gatherer| gatherer.take(Instant::now()));
-        if !facts.is_empty() {
-            self.apply(Command::RecordEvents { facts }).await?;
+            .with(|batcher| batcher.take(Instant::now()));
+        if !events.is_empty() {
+            self.apply(Command::RecordEvents { facts: events }).await?;
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ impl Handle {
     /// Proposes recorded events until `cancel`.
     pub(super) async fn propose_events(&self, cancel: &CancellationToken) {
         loop {
-            let due = self.inner.recorder.with(|gatherer| gatherer.due());
+            let due = self.inner.recorder.with(|batcher| batcher.due());
             let alarm = async {
                 match due {
                     Some(due) => tokio::time::sleep_until(due.into()).await,
@@ -195,11 +195,11 @@ impl Handle {
                 () = self.inner.recorder.pushed.notified() => continue,
                 () = alarm => {}
             }
-            let facts = self
+            let events = self
                 .inner
                 .recorder
-                .with(|gatherer| gatherer.take(Instant::now()));
-            if let Err(error) = self.apply(Command::RecordEvents { facts }).await {
+                .with(|batcher| batcher.take(Instant::now()));
+            if let Err(error) = self.apply(Command::RecordEvents { facts: events }).await {
                 tracing::info!(%error, "events were not recorded");
             }
         }
@@ -233,30 +233,30 @@ mod tests {
     }
 
     #[test]
-    fn the_first_goes_at_once_and_a_storm_once_a_second() {
+    fn first_event_is_immediate_and_storm_is_batched() {
         let t0 = Instant::now();
-        let mut gatherer = Gatherer::default();
-        assert_eq!(gatherer.due(), None);
-        gatherer.push(bad(1), t0);
-        assert_eq!(gatherer.due(), Some(t0));
-        assert_eq!(gatherer.take(t0), [bad(1)]);
+        let mut batcher = EventBatcher::default();
+        assert_eq!(batcher.due(), None);
+        batcher.push(bad(1), t0);
+        assert_eq!(batcher.due(), Some(t0));
+        assert_eq!(batcher.take(t0), [bad(1)]);
         for n in 0..600_u16 {
-            gatherer.push(bad(n), t0 + Duration::from_millis(5));
+            batcher.push(bad(n), t0 + Duration::from_millis(5));
         }
-        assert_eq!(gatherer.due(), Some(t0 + ENTRY_GAP));
-        let facts = gatherer.take(t0 + ENTRY_GAP);
-        assert_eq!(facts.len(), WAITING_MAX + 1);
+        assert_eq!(batcher.due(), Some(t0 + ENTRY_GAP));
+        let facts = batcher.take(t0 + ENTRY_GAP);
+        assert_eq!(facts.len(), QUEUE_MAX + 1);
         assert_eq!(
             facts.last(),
             Some(&Fact::EventsDropped {
-                events: 600 - WAITING_MAX as u64
+                events: 600 - QUEUE_MAX as u64
             })
         );
-        assert_eq!(gatherer.due(), None);
+        assert_eq!(batcher.due(), None);
     }
 
     #[test]
-    fn what_a_full_cluster_causes_is_told_at_once_and_then_once_a_minute() {
+    fn recurring_events_are_limited_to_one_per_minute() {
         let t0 = Instant::now();
         let failed = |node, failures| Fact::RepairFailed {
             chunk: ChunkId([1; 32]),
@@ -265,50 +265,50 @@ mod tests {
             reason: format!("{}: storage-{node} is full", ErrorCode::NoSpace),
             failures,
         };
-        let mut gatherer = Gatherer::default();
-        gatherer.push(failed(1, 1), t0);
-        assert_eq!(gatherer.due(), Some(t0));
-        assert_eq!(gatherer.take(t0), [failed(1, 1)]);
+        let mut batcher = EventBatcher::default();
+        batcher.push(failed(1, 1), t0);
+        assert_eq!(batcher.due(), Some(t0));
+        assert_eq!(batcher.take(t0), [failed(1, 1)]);
         for second in 1..50 {
-            gatherer.push(failed(second, 1), t0 + Duration::from_secs(second.into()));
+            batcher.push(failed(second, 1), t0 + Duration::from_secs(second.into()));
         }
-        assert_eq!(gatherer.due(), Some(t0 + REPEAT_GAP));
+        assert_eq!(batcher.due(), Some(t0 + REPEAT_GAP));
         let t50 = t0 + Duration::from_secs(50);
-        gatherer.push(bad(1), t50);
+        batcher.push(bad(1), t50);
         assert_eq!(
-            (gatherer.due(), gatherer.take(t50)),
+            (batcher.due(), batcher.take(t50)),
             (Some(t50), vec![bad(1)]),
             "others do not wait"
         );
-        assert_eq!(gatherer.take(t0 + REPEAT_GAP), [failed(1, 49)]);
-        gatherer.push(failed(1, 1), t0 + REPEAT_GAP * 3);
+        assert_eq!(batcher.take(t0 + REPEAT_GAP), [failed(1, 49)]);
+        batcher.push(failed(1, 1), t0 + REPEAT_GAP * 3);
         assert_eq!(
-            gatherer.due(),
+            batcher.due(),
             Some(t0 + REPEAT_GAP * 3),
             "it was quiet for a minute"
         );
     }
 
     #[test]
-    fn progress_is_gathered_until_it_pauses_or_for_ten_seconds() {
+    fn progress_is_aggregated_until_idle_or_for_ten_seconds() {
         let t0 = Instant::now();
-        let mut gatherer = Gatherer::default();
-        gatherer.push(progress(1, 0), t0);
-        assert_eq!(gatherer.due(), Some(t0 + PROGRESS_IDLE));
+        let mut batcher = EventBatcher::default();
+        batcher.push(progress(1, 0), t0);
+        assert_eq!(batcher.due(), Some(t0 + PROGRESS_IDLE));
         for second in 1..100 {
-            gatherer.push(
+            batcher.push(
                 progress(1, second),
                 t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"),
             );
-            gatherer.push(
+            batcher.push(
                 progress(2, second),
                 t0 + Duration::from_millis(500) * u32::try_from(second).expect("small"),
             );
         }
-        assert_eq!(gatherer.due(), Some(t0 + PROGRESS_SPAN));
-        let facts = gatherer.take(t0 + PROGRESS_SPAN);
+        assert_eq!(batcher.due(), Some(t0 + PROGRESS_SPAN));
+        let events = batcher.take(t0 + PROGRESS_SPAN);
         assert_eq!(
-            facts,
+            events,
             [
                 Fact::RepairProgress {
                     live: 1,

@@ -16,63 +16,65 @@ use lru::LruCache;
 
 use super::placement::Candidate;
 
-/// Most ended pending versions that are remembered. The chunks of a forgotten one wait for the grace time, like those
-/// of a dead writer.
+/// Maximum number of ended write leases that are tracked. Chunks of an evicted lease wait for the
+/// full grace period, like those of a crashed writer.
 const ENDED_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
-/// Most pairs of a node and a file for which chunks that did not fit are counted. Those of further files are counted
-/// together.
-const DROPPED_MAX: usize = 1 << 14;
-/// Stands for the files beyond [`DROPPED_MAX`]. No file has this id.
+/// Maximum number of (file, node) pairs with their own overflow counter. Further files share one
+/// counter per node.
+const OVERFLOW_KEYS_MAX: usize = 1 << 14;
+/// Key of the shared overflow counter. No file has this id.
 const OTHER_FILES: FileId = FileId([0; FileId::LEN]);
-/// Longest time from the moment a chunk is stored until its node reports it, with a margin.
+/// Upper bound on the time between storing a chunk and reporting it.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(10);
-/// First pause before an unknown chunk is looked up again; doubled each time up to [`RECHECK_PAUSE_MAX`]. Most chunks
-/// are unknown only for a moment, because their node reports them before the writer publishes.
-const RECHECK_PAUSE_FIRST: Duration = Duration::from_secs(1);
-/// Longest pause between two such look-ups.
-const RECHECK_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Delay before the first lookup of an orphan; doubled each time up to [`RECHECK_DELAY_MAX`]. Most
+/// chunks are orphans only briefly, because their node reports them before the writer commits.
+const RECHECK_DELAY_FIRST: Duration = Duration::from_secs(1);
+/// Maximum delay between two lookups.
+const RECHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Conditions under which a leader may release a version.
+/// Conditions under which the leader may release an unreferenced version.
 #[derive(Clone, Copy, Debug)]
-pub struct Gate {
-    /// How long a version must have been garbage.
+pub struct GcPolicy {
+    /// Minimum time since the version became unreferenced.
     pub grace: Duration,
-    /// How long this leader has been leading.
+    /// Time since this leader's term began or the cluster clock last jumped.
     pub led_for: Duration,
-    /// How long it must have been leading: two renewal intervals, so that all clients have sent their pins.
-    pub settle: Duration,
+    /// Minimum value of `led_for`: two renewal intervals, so that all clients have sent their pins.
+    pub warm_up: Duration,
     /// Whether every live session has sent its full set of pins to this leader.
-    pub all_pins_heard: bool,
-    /// Longest time for which a live session has not renewed. It may have opened a version that was replaced since
-    /// then.
-    pub unheard: Duration,
+    pub all_pins_known: bool,
+    /// Age of the oldest pin report among live sessions. That session may have opened a version
+    /// that was replaced since.
+    pub pin_report_age: Duration,
 }
 
-impl Gate {
-    /// How long a version must have been garbage, in nanoseconds, also if clients have not renewed for long.
+impl GcPolicy {
+    /// Returns the minimum age of a releasable version in nanoseconds: the grace period, extended
+    /// while any session is late with its pin report.
     #[must_use]
-    pub fn kept_ns(self) -> i64 {
-        let kept = self.grace.max(self.unheard + OPEN_DELAY_MAX);
+    pub fn min_age_ns(self) -> i64 {
+        let kept = self.grace.max(self.pin_report_age + OPEN_DELAY_MAX);
         i64::try_from(kept.as_nanos()).unwrap_or(i64::MAX)
     }
 }
 
-/// The answer to an open may still be on its way when the client renews; the version is then missing from its pins.
+/// An open response may still be in flight when the client renews, so that the version is missing
+/// from its pins.
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Garbage past its grace time that clients still have open, as of the last look.
+/// Unreferenced versions past their grace period that clients still have open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pinned {
-    /// How many versions.
+pub struct PinnedGarbage {
+    /// Number of versions.
     pub versions: u64,
-    /// Bytes of their content.
+    /// Total size in bytes.
     pub bytes: u64,
-    /// The oldest of them, and when it was removed or replaced.
+    /// The oldest version, and when it became unreferenced (nanoseconds since the Unix epoch).
     pub oldest: Option<(i64, FileId)>,
 }
 
-impl Pinned {
-    /// Adds a version. Expects the oldest first.
+impl PinnedGarbage {
+    /// Adds a version. Versions must be added oldest first.
     pub fn add(&mut self, since_ns: i64, file: FileId, bytes: u64) {
         self.versions += 1;
         self.bytes = self.bytes.saturating_add(bytes);
@@ -80,31 +82,31 @@ impl Pinned {
     }
 }
 
-/// Cluster time, which is used for all timestamps, and how far it is ahead of the true time because a clock was wrong.
+/// Cluster time, which all timestamps use, and its estimated skew.
 #[derive(Clone, Copy, Debug)]
-pub struct Time {
+pub struct ClusterTime {
     /// Nanoseconds since the Unix epoch.
     pub now_ns: i64,
-    /// Nanoseconds; 0 if no clock was wrong.
-    pub ahead_ns: i64,
+    /// Nanoseconds by which cluster time is ahead of the true time; 0 without skew.
+    pub skew_ns: i64,
 }
 
-impl From<i64> for Time {
+impl From<i64> for ClusterTime {
     fn from(now_ns: i64) -> Self {
         Self {
             now_ns,
-            ahead_ns: 0,
+            skew_ns: 0,
         }
     }
 }
 
-impl Time {
-    /// Age of something. A timestamp from before the clock error is compared with the true time, any other with cluster
-    /// time.
+impl ClusterTime {
+    /// Returns the age of a timestamp. One from before the clock jump is compared with the true
+    /// time, any other with cluster time.
     fn age_ns(self, since_ns: i64) -> i64 {
-        let true_ns = self.now_ns.saturating_sub(self.ahead_ns);
+        let true_ns = self.now_ns.saturating_sub(self.skew_ns);
         // A timestamp from right before the jump may be slightly ahead of the true time, which is only an estimate.
-        let is_right = self.ahead_ns == 0 || since_ns <= true_ns.saturating_add(CLOCK_ERROR_MIN_NS);
+        let is_right = self.skew_ns == 0 || since_ns <= true_ns.saturating_add(SKEW_MIN_NS);
         if is_right {
             true_ns.saturating_sub(since_ns)
         } else {
@@ -112,14 +114,14 @@ impl Time {
         }
     }
 
-    /// The `entries` that are at least `age_ns` old. Expects them oldest first, and keeps the order.
+    /// Filters the `entries`, sorted by timestamp, that are at least `age_ns` old.
     fn older<T>(
         self,
         entries: impl Iterator<Item = (i64, T)>,
         age_ns: i64,
     ) -> impl Iterator<Item = (i64, T)> {
-        // After a clock error, old entries may follow younger ones. But no entry later than `latest_ns` is old enough
-        // by either clock.
+        // After a clock jump, old entries may follow younger ones, but no entry after `latest_ns`
+        // is old enough by either clock.
         let latest_ns = self.now_ns.saturating_sub(age_ns);
         entries
             .take_while(move |(since_ns, _)| *since_ns <= latest_ns)
@@ -127,32 +129,32 @@ impl Time {
     }
 }
 
-/// The versions of `garbage` that may be released now, at most `limit`. `garbage` has the time at which each version
-/// became garbage, in nanoseconds of the leader's clock, oldest first. Stops at the first version that is too young.
+/// Returns up to `limit` versions that may be released now. `garbage` yields each version with the
+/// cluster time in nanoseconds at which it became unreferenced, oldest first.
 pub fn releasable(
     garbage: impl Iterator<Item = (i64, FileId)>,
-    gate: Gate,
-    time: impl Into<Time>,
+    policy: GcPolicy,
+    time: impl Into<ClusterTime>,
     mut is_pinned: impl FnMut(i64, FileId) -> bool,
     limit: usize,
 ) -> Vec<FileId> {
-    if gate.led_for < gate.settle.max(gate.unheard + OPEN_DELAY_MAX) || !gate.all_pins_heard {
+    if policy.led_for < policy.warm_up.max(policy.pin_report_age + OPEN_DELAY_MAX) || !policy.all_pins_known {
         return Vec::new();
     }
     time.into()
-        .older(garbage, gate.kept_ns())
+        .older(garbage, policy.min_age_ns())
         .filter(|(since, file)| !is_pinned(*since, *file))
         .map(|(_, file)| file)
         .take(limit)
         .collect()
 }
 
-/// The entries of `trash` that were kept for `retention_ns`, at most `limit`. `trash` has the time at which each entry
-/// came in, in nanoseconds, oldest first.
+/// Returns up to `limit` trash entries older than `retention_ns`. `trash` yields each entry with
+/// its removal time in nanoseconds, oldest first.
 pub fn expired(
     trash: impl Iterator<Item = (i64, FileId)>,
     retention_ns: i64,
-    time: impl Into<Time>,
+    time: impl Into<ClusterTime>,
     limit: usize,
 ) -> Vec<FileId> {
     time.into()
@@ -162,34 +164,34 @@ pub fn expired(
         .collect()
 }
 
-/// Smallest lead of cluster time that means a wrong clock. Heartbeats take time, and clocks always differ a little.
-const CLOCK_ERROR_MIN_NS: i64 = 10_000_000_000;
+/// Minimum difference that counts as clock skew. Smaller ones arise from heartbeat latency and
+/// normal drift.
+const SKEW_MIN_NS: i64 = 10_000_000_000;
 
-/// How many nanoseconds cluster time is ahead of the clocks of most storage nodes; 0 if it is not ahead. `each_ns` has
-/// the difference to the clock of each node. Of two nodes, the one with the smaller difference counts.
+/// Returns the median (the lower one for an even count) of the nanoseconds by which cluster time is
+/// ahead of each storage node's clock, or 0 if that is within the tolerance.
 #[must_use]
-pub fn ahead(mut each_ns: Vec<i64>) -> i64 {
+pub fn median_skew_ns(mut each_ns: Vec<i64>) -> i64 {
     each_ns.sort_unstable();
     let median_ns = each_ns
         .get(each_ns.len().saturating_sub(1) / 2)
         .copied()
         .unwrap_or(0);
-    if median_ns > CLOCK_ERROR_MIN_NS {
+    if median_ns > SKEW_MIN_NS {
         median_ns
     } else {
         0
     }
 }
 
-/// Bytes of copies that must be freed so that new chunks find room on enough nodes. Each of the `replication` emptiest
-/// nodes that take new copies should have `reserve` bytes and `spare` thousandths of its capacity free; the result is
-/// the sum of what they lack. If there are fewer nodes, the missing ones do not count, because giving up trash does not
-/// replace them.
+/// Returns the replica bytes that must be freed so that each of the `replication` emptiest writable
+/// nodes has `reserve` bytes plus `spare` thousandths of its capacity free. Missing nodes are not
+/// counted, because evicting trash cannot replace them.
 #[must_use]
 pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserve: u64) -> u64 {
-    let mut lacks: Vec<u64> = candidates
+    let mut deficits: Vec<u64> = candidates
         .iter()
-        // A node without a working disk has no capacity, and giving up trash does not change that.
+        // A node without a working volume has no capacity, which evicting trash does not change.
         .filter(|c| {
             matches!(
                 c.state,
@@ -202,159 +204,162 @@ pub fn shortage(candidates: &[Candidate], replication: usize, spare: u64, reserv
             wanted.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
         })
         .collect();
-    lacks.sort_unstable();
-    lacks.into_iter().take(replication).sum()
+    deficits.sort_unstable();
+    deficits.into_iter().take(replication).sum()
 }
 
 #[derive(Clone, Debug)]
-struct Unknown {
+struct Orphan {
     file: FileId,
     first_seen: Instant,
-    /// When its pending version was last seen to be still open. The grace time counts from then.
-    left: Instant,
+    /// When its write lease was last seen open. The grace period starts here.
+    grace_start: Instant,
     next: Instant,
-    pause: Duration,
+    delay: Duration,
 }
 
-/// Chunks on disks that the state does not know, with the time at which they were first seen.
+/// Orphan chunks: replicas that storage nodes have reported and that no version references.
 #[derive(Debug)]
-pub struct UnknownChunks {
-    /// Most chunks that are remembered.
+pub struct OrphanTable {
+    /// Maximum number of tracked replicas.
     max: usize,
-    chunks: HashMap<(NodeId, ChunkId), Unknown>,
+    chunks: HashMap<(NodeId, ChunkId), Orphan>,
     due: BTreeSet<(Instant, NodeId, ChunkId)>,
-    /// How many chunks of a file on a node did not fit since the last inventory of the node began. The next one finds
-    /// them again.
-    dropped: BTreeMap<(FileId, NodeId), u64>,
-    /// Pending versions that their writers have ended recently.
+    /// Number of replicas per file and node that overflowed the table since the node's last full
+    /// chunk report began. The next report finds them again.
+    overflow: BTreeMap<(FileId, NodeId), u64>,
+    /// Write leases that their writers ended recently.
     ended: LruCache<FileId, ()>,
-    /// When pending versions that are still open were last published. Chunks that have been unknown since before that
-    /// were overwritten.
-    published: LruCache<FileId, Instant>,
+    /// Time of the last commit of each open write lease. Chunks that were already orphans before it
+    /// have been overwritten.
+    committed: LruCache<FileId, Instant>,
 }
 
-/// An unknown chunk that is due to be looked up again.
+/// An orphan that is due for another lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Due {
+pub struct DueOrphan {
     /// The node that reported it.
     pub node: NodeId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// The version in its footer.
+    /// The version id in the replica's footer.
     pub file: FileId,
-    /// Whether the chunk has been unknown for longer than the grace time, or its writer has ended the pending version
-    /// and so can never list it.
+    /// Whether the grace period has expired, or the writer has ended its lease and can no longer
+    /// commit the chunk.
     pub overdue: bool,
 }
 
-impl UnknownChunks {
-    /// Remembers at most `max` chunks.
+impl OrphanTable {
+    /// Creates a table for at most `max` replicas.
     #[must_use]
     pub fn new(max: usize) -> Self {
         Self {
             max,
             chunks: HashMap::new(),
             due: BTreeSet::new(),
-            dropped: BTreeMap::new(),
+            overflow: BTreeMap::new(),
             ended: LruCache::new(ENDED_MAX),
-            published: LruCache::new(ENDED_MAX),
+            committed: LruCache::new(ENDED_MAX),
         }
     }
 
-    /// Notes a chunk that `node` reported and that the state does not know.
-    pub fn note(&mut self, node: NodeId, chunk: ChunkId, file: FileId, now: Instant) {
+    /// Adds a replica that `node` reported and that no version references.
+    pub fn insert(&mut self, node: NodeId, chunk: ChunkId, file: FileId, now: Instant) {
         if self.chunks.contains_key(&(node, chunk)) {
             return;
         }
         if self.chunks.len() >= self.max {
-            let is_told_apart =
-                self.dropped.len() < DROPPED_MAX || self.dropped.contains_key(&(file, node));
+            let has_own_counter =
+                self.overflow.len() < OVERFLOW_KEYS_MAX || self.overflow.contains_key(&(file, node));
             *self
-                .dropped
-                .entry((if is_told_apart { file } else { OTHER_FILES }, node))
+                .overflow
+                .entry((if has_own_counter { file } else { OTHER_FILES }, node))
                 .or_default() += 1;
             return;
         }
-        let next = now + RECHECK_PAUSE_FIRST;
+        let next = now + RECHECK_DELAY_FIRST;
         self.chunks.insert(
             (node, chunk),
-            Unknown {
+            Orphan {
                 file,
                 first_seen: now,
-                left: now,
+                grace_start: now,
                 next,
-                pause: RECHECK_PAUSE_FIRST,
+                delay: RECHECK_DELAY_FIRST,
             },
         );
         self.due.insert((next, node, chunk));
     }
 
-    /// Whether `node` has reported the chunk and the state does not know it yet.
+    /// Returns whether the replica of `chunk` on `node` is tracked.
     #[must_use]
     pub fn contains(&self, node: NodeId, chunk: ChunkId) -> bool {
         self.chunks.contains_key(&(node, chunk))
     }
 
-    /// For each chunk on `node` that the state does not know: the version that may still list it.
+    /// Yields, for each orphan on `node`, the version whose commit may still reference it.
     pub fn files_on(&self, node: NodeId) -> impl Iterator<Item = FileId> + '_ {
-        let is_listed_later = |unknown: &Unknown| {
-            let published = self.published.peek(&unknown.file);
-            published.is_none_or(|at| unknown.first_seen > *at + REPORT_DELAY_MAX)
+        let may_be_committed = |orphans: &Orphan| {
+            let committed = self.committed.peek(&orphans.file);
+            committed.is_none_or(|at| orphans.first_seen > *at + REPORT_DELAY_MAX)
         };
         let on_it = self
             .chunks
             .iter()
             .filter(move |((of, _), _)| *of == node)
-            .map(|(_, unknown)| unknown);
-        let did_not_fit = self
-            .dropped
+            .map(|(_, orphans)| orphans);
+        let overflowed = self
+            .overflow
             .keys()
             .filter(move |(_, of)| *of == node)
             .map(|(file, _)| *file);
         on_it
-            .filter(move |unknown| is_listed_later(unknown))
-            .map(|unknown| unknown.file)
-            .chain(did_not_fit)
+            .filter(move |orphans| may_be_committed(orphans))
+            .map(|orphans| orphans.file)
+            .chain(overflowed)
     }
 
-    /// Notes that a pending version was published. Its chunks are recorded now, so no inventory has to find those that
-    /// did not fit. The few that were overwritten before wait for the next regular one.
-    pub fn published(&mut self, file: FileId, now: Instant) {
-        self.published.put(file, now);
+    /// Records a commit under a write lease. The commit records the version's chunks, so its
+    /// overflow no longer needs a full chunk report. The few overwritten chunks wait for the next
+    /// regular report.
+    pub fn committed(&mut self, file: FileId, now: Instant) {
+        self.committed.put(file, now);
         let nodes = self
-            .dropped
+            .overflow
             .range((file, NodeId(0))..)
             .map(|(key, _)| *key)
             .take_while(|(of, _)| *of == file);
         for key in nodes.collect::<Vec<_>>() {
-            self.dropped.remove(&key);
+            self.overflow.remove(&key);
         }
     }
 
-    /// Notes that the writer of a pending version has ended it.
+    /// Records that a writer has ended its write lease.
     pub fn ended(&mut self, file: FileId) {
         self.ended.put(file, ());
-        self.published.pop(&file);
+        self.committed.pop(&file);
     }
 
-    /// Forgets a chunk that is no longer there, or no longer unknown.
-    pub fn forget(&mut self, node: NodeId, chunk: ChunkId) {
-        if let Some(unknown) = self.chunks.remove(&(node, chunk)) {
-            self.due.remove(&(unknown.next, node, chunk));
+    /// Removes a replica that was deleted or is now referenced.
+    pub fn remove(&mut self, node: NodeId, chunk: ChunkId) {
+        if let Some(orphans) = self.chunks.remove(&(node, chunk)) {
+            self.due.remove(&(orphans.next, node, chunk));
         }
     }
 
-    /// An inventory of `node` begins. It reports again what did not fit.
-    pub fn inventory_begins(&mut self, node: NodeId) {
-        self.dropped.retain(|(_, of), _| *of != node);
+    /// Clears the overflow counters of `node`, whose full chunk report is starting and will list
+    /// those replicas again.
+    pub fn clear_overflow(&mut self, node: NodeId) {
+        self.overflow.retain(|(_, of), _| *of != node);
     }
 
-    /// The next node whose inventory should be repeated, because chunks on it did not fit and there is room again: of
-    /// those that `may_list`, the one with most such chunks. Chunks of files that are still being written do not count,
-    /// because their publication records them. `None` while more than half of the room is taken. Chunks fail to fit only
-    /// when all of it is, so many must have been settled before each repetition, and chunks that stay unknown for long
-    /// cause none.
-    pub fn take_crowded_out(
+    /// Returns the node whose full chunk report should be repeated because its orphans overflowed
+    /// the table: among the eligible nodes, the one with the largest overflow. Files that are still
+    /// being written are ignored, because their commit records their chunks.
+    ///
+    /// Returns `None` while the table is more than half full. Overflow requires a full table, so
+    /// many orphans must be resolved between two repetitions, and long-lived orphans cause none.
+    pub fn take_overflowed_node(
         &mut self,
         may_list: impl Fn(NodeId) -> bool,
         is_written: impl Fn(FileId) -> bool,
@@ -364,7 +369,7 @@ impl UnknownChunks {
         }
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         let counts = self
-            .dropped
+            .overflow
             .iter()
             .filter(|((file, node), _)| may_list(*node) && !is_written(*file));
         for ((_, node), count) in counts {
@@ -374,27 +379,27 @@ impl UnknownChunks {
             .into_iter()
             .max_by_key(|(_, count)| *count)
             .map(|(node, _)| node)?;
-        self.inventory_begins(node);
+        self.clear_overflow(node);
         Some(node)
     }
 
-    /// Forgets everything that `node` has reported.
-    pub fn forget_node(&mut self, node: NodeId) {
-        self.inventory_begins(node);
+    /// Removes all orphans of `node`.
+    pub fn remove_node(&mut self, node: NodeId) {
+        self.clear_overflow(node);
         self.chunks.retain(|(of, _), _| *of != node);
         self.due.retain(|(_, of, _)| *of != node);
     }
 
-    /// Notes that the pending version of an unknown chunk is still open. The grace time begins only when the version
-    /// ends, so that a long upload that was cut off can be resumed just like a short one.
-    pub fn is_written(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
-        if let Some(unknown) = self.chunks.get_mut(&(node, chunk)) {
-            unknown.left = now;
+    /// Restarts the grace period of an orphan whose write lease is still open, so that an
+    /// interrupted long upload can be resumed just like a short one.
+    pub fn restart_grace(&mut self, node: NodeId, chunk: ChunkId, now: Instant) {
+        if let Some(orphans) = self.chunks.get_mut(&(node, chunk)) {
+            orphans.grace_start = now;
         }
     }
 
-    /// Takes up to `limit` chunks that are due to be looked up. Each becomes due again later, until it is forgotten.
-    pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<Due> {
+    /// Returns up to `limit` orphans that are due for a lookup, and reschedules them.
+    pub fn take_due(&mut self, grace: Duration, limit: usize, now: Instant) -> Vec<DueOrphan> {
         let mut taken = Vec::new();
         while taken.len() < limit {
             let Some((at, node, chunk)) = self.due.first().copied() else {
@@ -404,40 +409,40 @@ impl UnknownChunks {
                 break;
             }
             self.due.pop_first();
-            let Some(unknown) = self.chunks.get_mut(&(node, chunk)) else {
+            let Some(orphans) = self.chunks.get_mut(&(node, chunk)) else {
                 continue;
             };
-            let age = now.saturating_duration_since(unknown.left);
-            unknown.pause = (unknown.pause * 2).min(RECHECK_PAUSE_MAX);
-            unknown.next = now + unknown.pause;
-            self.due.insert((unknown.next, node, chunk));
-            let overdue = age >= grace || self.ended.contains(&unknown.file);
-            taken.push(Due {
+            let age = now.saturating_duration_since(orphans.grace_start);
+            orphans.delay = (orphans.delay * 2).min(RECHECK_DELAY_MAX);
+            orphans.next = now + orphans.delay;
+            self.due.insert((orphans.next, node, chunk));
+            let overdue = age >= grace || self.ended.contains(&orphans.file);
+            taken.push(DueOrphan {
                 node,
                 chunk,
-                file: unknown.file,
+                file: orphans.file,
                 overdue,
             });
         }
         taken
     }
 
-    /// Number of chunks remembered.
+    /// Returns the number of tracked replicas.
     #[must_use]
     pub fn len(&self) -> usize {
         self.chunks.len()
     }
 
-    /// Whether no chunk is remembered.
+    /// Returns whether no replica is tracked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
 
-    /// Number of chunks that did not fit.
+    /// Returns the number of replicas that overflowed the table.
     #[must_use]
-    pub fn dropped(&self) -> u64 {
-        self.dropped.values().sum()
+    pub fn overflow(&self) -> u64 {
+        self.overflow.values().sum()
     }
 }
 
@@ -449,13 +454,13 @@ mod tests {
 
     const SECOND_NS: i64 = 1_000_000_000;
 
-    fn gate() -> Gate {
-        Gate {
+    fn policy() -> GcPolicy {
+        GcPolicy {
             grace: Duration::from_secs(60),
             led_for: Duration::from_secs(100),
-            settle: Duration::from_secs(20),
-            all_pins_heard: true,
-            unheard: Duration::ZERO,
+            warm_up: Duration::from_secs(20),
+            all_pins_known: true,
+            pin_report_age: Duration::ZERO,
         }
     }
 
@@ -464,22 +469,22 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_may_not_know_all_pins_releases_nothing() {
+    fn nothing_is_released_until_all_pins_are_known() {
         let garbage = || [(0, file(1))].into_iter();
         let now = 1000 * SECOND_NS;
-        let release = |gate| releasable(garbage(), gate, now, |_, _| false, 10).len();
-        assert_eq!(release(gate()), 1);
+        let release = |policy| releasable(garbage(), policy, now, |_, _| false, 10).len();
+        assert_eq!(release(policy()), 1);
         assert_eq!(
-            release(Gate {
+            release(GcPolicy {
                 led_for: Duration::from_secs(19),
-                ..gate()
+                ..policy()
             }),
             0
         );
         assert_eq!(
-            release(Gate {
-                all_pins_heard: false,
-                ..gate()
+            release(GcPolicy {
+                all_pins_known: false,
+                ..policy()
             }),
             0
         );
@@ -501,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortage_is_what_the_emptiest_nodes_lack() {
+    fn shortage_is_the_deficit_of_the_emptiest_nodes() {
         let nodes = [
             candidate(1, 1000, 500),
             candidate(2, 1000, 990),
@@ -525,26 +530,26 @@ mod tests {
         assert_eq!(
             shortage(&broken, 3, 50, 10),
             0,
-            "no trash makes room on a disk that is gone"
+            "evicting trash does not help a node without volumes"
         );
     }
 
     #[test]
-    fn most_nodes_know_the_time() {
+    fn skew_is_the_median_over_nodes() {
         const DAY_NS: i64 = 86_400_000_000_000;
-        assert_eq!(ahead(vec![]), 0);
-        assert_eq!(ahead(vec![DAY_NS]), DAY_NS);
-        assert_eq!(ahead(vec![DAY_NS, 5]), 0, "the other one has a wrong clock");
-        assert_eq!(ahead(vec![DAY_NS, 5, DAY_NS + 1]), DAY_NS);
+        assert_eq!(median_skew_ns(vec![]), 0);
+        assert_eq!(median_skew_ns(vec![DAY_NS]), DAY_NS);
+        assert_eq!(median_skew_ns(vec![DAY_NS, 5]), 0, "the other one has a wrong clock");
+        assert_eq!(median_skew_ns(vec![DAY_NS, 5, DAY_NS + 1]), DAY_NS);
         assert_eq!(
-            ahead(vec![-DAY_NS, -DAY_NS, 5]),
+            median_skew_ns(vec![-DAY_NS, -DAY_NS, 5]),
             0,
-            "time that is behind makes nothing old"
+            "a clock that is behind ages nothing"
         );
         assert_eq!(
-            ahead(vec![3_000_000_000]),
+            median_skew_ns(vec![3_000_000_000]),
             0,
-            "no clocks agree to the second"
+            "small differences are tolerated"
         );
     }
 
@@ -563,9 +568,9 @@ mod tests {
             expired(
                 trash(),
                 100 * s,
-                Time {
+                ClusterTime {
                     now_ns: now_s * s,
-                    ahead_ns: 1000 * s,
+                    skew_ns: 1000 * s,
                 },
                 10,
             )
@@ -577,7 +582,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_released_is_old_and_not_pinned(
+        fn only_old_unpinned_versions_are_released(
             ages in proptest::collection::vec(0..200i64, 0..40),
             pinned in proptest::collection::hash_set(0..40u8, 0..20),
             limit in 0..50usize,
@@ -587,7 +592,7 @@ mod tests {
                 (0u8..).zip(&ages).map(|(n, age)| (now - age * SECOND_NS, file(n))).collect();
             garbage.sort();
             let is_pinned = |f: FileId| pinned.contains(&f.0[0]);
-            let released = releasable(garbage.iter().copied(), gate(), now, |_, f| is_pinned(f), limit);
+            let released = releasable(garbage.iter().copied(), policy(), now, |_, f| is_pinned(f), limit);
             let may: Vec<FileId> = garbage
                 .iter()
                 .filter(|(since, f)| now - since >= 60 * SECOND_NS && !is_pinned(*f))
@@ -599,161 +604,161 @@ mod tests {
     }
 
     #[test]
-    fn unknown_chunks_are_looked_up_again_less_and_less_often() {
+    fn orphan_lookups_back_off() {
         let t0 = Instant::now();
         let grace = Duration::from_secs(600);
-        let mut unknown = UnknownChunks::new(10);
+        let mut orphans = OrphanTable::new(10);
         let node = NodeId(1);
         let chunk = ChunkId([1; 32]);
-        unknown.note(node, chunk, file(1), t0);
-        unknown.note(node, chunk, file(1), t0 + Duration::from_secs(500));
+        orphans.insert(node, chunk, file(1), t0);
+        orphans.insert(node, chunk, file(1), t0 + Duration::from_secs(500));
         let mut lookups = 0;
         for second in 0..600 {
-            for due in unknown.take_due(grace, 10, t0 + Duration::from_secs(second)) {
+            for due in orphans.take_due(grace, 10, t0 + Duration::from_secs(second)) {
                 assert!(!due.overdue, "at {second}");
                 lookups += 1;
             }
         }
         assert!((10..20).contains(&lookups), "{lookups}");
-        let due = unknown.take_due(grace, 10, t0 + Duration::from_secs(661));
+        let due = orphans.take_due(grace, 10, t0 + Duration::from_secs(661));
         assert_eq!(
             due,
-            [Due {
+            [DueOrphan {
                 node,
                 chunk,
                 file: file(1),
                 overdue: true
             }]
         );
-        // A chunk that was left behind after an hour of writing is kept for as long as the chunks that were written
-        // last.
-        unknown.is_written(node, chunk, t0 + Duration::from_secs(3600));
-        let due = |unknown: &mut UnknownChunks, second| {
-            unknown.take_due(grace, 10, t0 + Duration::from_secs(second))
+        // An orphan from the start of an hour-long write is kept as long as the chunks that were
+        // written last.
+        orphans.restart_grace(node, chunk, t0 + Duration::from_secs(3600));
+        let due = |orphans: &mut OrphanTable, second| {
+            orphans.take_due(grace, 10, t0 + Duration::from_secs(second))
         };
-        assert!(due(&mut unknown, 4199).iter().all(|due| !due.overdue));
-        assert!(due(&mut unknown, 4260).iter().all(|due| due.overdue));
-        unknown.ended(file(2));
-        unknown.note(node, ChunkId([9; 32]), file(2), t0);
-        let due = due(&mut unknown, 1);
+        assert!(due(&mut orphans, 4199).iter().all(|due| !due.overdue));
+        assert!(due(&mut orphans, 4260).iter().all(|due| due.overdue));
+        orphans.ended(file(2));
+        orphans.insert(node, ChunkId([9; 32]), file(2), t0);
+        let due = due(&mut orphans, 1);
         assert!(
             due.iter().any(|due| due.file == file(2) && due.overdue),
             "its writer has ended: {due:?}"
         );
-        unknown.forget(node, ChunkId([9; 32]));
-        unknown.forget(node, chunk);
-        assert!(unknown.is_empty() && unknown.due.is_empty());
-        unknown.note(node, chunk, file(1), t0);
-        unknown.note(NodeId(2), chunk, file(1), t0);
-        unknown.forget_node(node);
+        orphans.remove(node, ChunkId([9; 32]));
+        orphans.remove(node, chunk);
+        assert!(orphans.is_empty() && orphans.due.is_empty());
+        orphans.insert(node, chunk, file(1), t0);
+        orphans.insert(NodeId(2), chunk, file(1), t0);
+        orphans.remove_node(node);
         assert_eq!(
-            (unknown.len(), unknown.due.len()),
+            (orphans.len(), orphans.due.len()),
             (1, 1),
-            "what another node has is kept"
+            "orphans of other nodes are kept"
         );
         assert_eq!(
             (
-                unknown.files_on(node).count(),
-                unknown.files_on(NodeId(2)).count()
+                orphans.files_on(node).count(),
+                orphans.files_on(NodeId(2)).count()
             ),
             (0, 1)
         );
-        unknown.published(file(1), t0 + Duration::from_secs(1));
-        unknown.note(
+        orphans.committed(file(1), t0 + Duration::from_secs(1));
+        orphans.insert(
             NodeId(2),
             ChunkId([2; 32]),
             file(1),
             t0 + Duration::from_secs(12),
         );
         assert_eq!(
-            unknown.files_on(NodeId(2)).count(),
+            orphans.files_on(NodeId(2)).count(),
             1,
-            "what was written over is not listed any more"
+            "overwritten chunks will not be committed"
         );
     }
 
     #[test]
-    fn inventories_are_repeated_when_there_is_room_for_what_did_not_fit() {
+    fn full_report_is_repeated_after_overflow_once_table_has_space() {
         let now = Instant::now();
-        let mut unknown = UnknownChunks::new(4);
+        let mut orphans = OrphanTable::new(4);
         let chunk = |n| ChunkId([n; 32]);
-        (0..5).for_each(|n| unknown.note(NodeId(1), chunk(n), file(1), now));
-        (0..3).for_each(|n| unknown.note(NodeId(2), chunk(n), file(1), now));
-        assert_eq!((unknown.len(), unknown.dropped()), (4, 4));
-        unknown.forget(NodeId(1), chunk(0));
+        (0..5).for_each(|n| orphans.insert(NodeId(1), chunk(n), file(1), now));
+        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
+        assert_eq!((orphans.len(), orphans.overflow()), (4, 4));
+        orphans.remove(NodeId(1), chunk(0));
         assert_eq!(
-            unknown.take_crowded_out(|_| true, |_| false),
+            orphans.take_overflowed_node(|_| true, |_| false),
             None,
-            "most are still unknown"
+            "the table is more than half full"
         );
-        unknown.forget(NodeId(1), chunk(1));
+        orphans.remove(NodeId(1), chunk(1));
         assert_eq!(
-            unknown.take_crowded_out(|node| node != NodeId(2), |_| false),
+            orphans.take_overflowed_node(|node| node != NodeId(2), |_| false),
             Some(NodeId(1))
         );
         assert_eq!(
-            unknown.take_crowded_out(|_| true, |_| false),
+            orphans.take_overflowed_node(|_| true, |_| false),
             Some(NodeId(2))
         );
         assert_eq!(
-            unknown.take_crowded_out(|_| true, |_| false),
+            orphans.take_overflowed_node(|_| true, |_| false),
             None,
             "once each"
         );
-        (0..3).for_each(|n| unknown.note(NodeId(2), chunk(n), file(1), now));
-        assert_eq!((unknown.len(), unknown.dropped()), (4, 1));
-        unknown.inventory_begins(NodeId(2));
-        assert_eq!(unknown.dropped(), 0, "they are reported again");
+        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
+        assert_eq!((orphans.len(), orphans.overflow()), (4, 1));
+        orphans.clear_overflow(NodeId(2));
+        assert_eq!(orphans.overflow(), 0, "they are reported again");
     }
 
     #[test]
-    fn only_abandoned_files_cause_an_inventory() {
+    fn only_overflow_of_abandoned_files_triggers_full_report() {
         let now = Instant::now();
-        let mut unknown = UnknownChunks::new(4);
-        let write = |unknown: &mut UnknownChunks, of, first: u8| {
+        let mut orphans = OrphanTable::new(4);
+        let write = |orphans: &mut OrphanTable, of, first: u8| {
             (0..8).for_each(|n| {
-                unknown.note(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), of, now)
+                orphans.insert(NodeId(u32::from(n % 2)), ChunkId([first + n; 32]), of, now)
             });
         };
-        let settle = |unknown: &mut UnknownChunks| {
-            (0..4).for_each(|n| unknown.forget(NodeId(u32::from(n % 2)), ChunkId([n; 32])));
+        let settle = |orphans: &mut OrphanTable| {
+            (0..4).for_each(|n| orphans.remove(NodeId(u32::from(n % 2)), ChunkId([n; 32])));
         };
-        write(&mut unknown, file(1), 0);
-        write(&mut unknown, file(2), 10);
-        assert_eq!((unknown.len(), unknown.dropped()), (4, 12));
-        unknown.published(file(1), now);
-        settle(&mut unknown);
+        write(&mut orphans, file(1), 0);
+        write(&mut orphans, file(2), 10);
+        assert_eq!((orphans.len(), orphans.overflow()), (4, 12));
+        orphans.committed(file(1), now);
+        settle(&mut orphans);
         assert_eq!(
-            unknown.take_crowded_out(|_| true, |of| of == file(2)),
+            orphans.take_overflowed_node(|_| true, |of| of == file(2)),
             None,
-            "one is published, one still written"
+            "one file is committed, the other is still being written"
         );
         assert!(
-            unknown.files_on(NodeId(0)).any(|of| of == file(2)),
+            orphans.files_on(NodeId(0)).any(|of| of == file(2)),
             "a drain waits for the one that is still written"
         );
-        unknown.ended(file(2));
+        orphans.ended(file(2));
         assert!(
-            unknown.take_crowded_out(|_| true, |_| false).is_some(),
-            "its writer gave up"
+            orphans.take_overflowed_node(|_| true, |_| false).is_some(),
+            "its writer aborted"
         );
 
-        // With too many files to tell them apart, the inventories find everything.
-        let mut unknown = UnknownChunks::new(0);
+        // Files beyond the limit share a counter, which only a full chunk report clears.
+        let mut orphans = OrphanTable::new(0);
         let many = |n: usize| {
             FileId(std::array::from_fn(|i| {
                 n.to_be_bytes().get(i).copied().unwrap_or(1)
             }))
         };
-        (0..DROPPED_MAX + 5).for_each(|n| unknown.note(NodeId(1), ChunkId([1; 32]), many(n), now));
+        (0..OVERFLOW_KEYS_MAX + 5).for_each(|n| orphans.insert(NodeId(1), ChunkId([1; 32]), many(n), now));
         assert_eq!(
-            (unknown.dropped.len(), unknown.dropped()),
-            (DROPPED_MAX + 1, DROPPED_MAX as u64 + 5)
+            (orphans.overflow.len(), orphans.overflow()),
+            (OVERFLOW_KEYS_MAX + 1, OVERFLOW_KEYS_MAX as u64 + 5)
         );
-        (0..DROPPED_MAX + 5).for_each(|n| unknown.published(many(n), now));
-        assert_eq!(unknown.dropped(), 5);
+        (0..OVERFLOW_KEYS_MAX + 5).for_each(|n| orphans.committed(many(n), now));
+        assert_eq!(orphans.overflow(), 5);
         assert_eq!(
-            unknown.take_crowded_out(|_| true, |_| false),
+            orphans.take_overflowed_node(|_| true, |_| false),
             Some(NodeId(1))
         );
     }

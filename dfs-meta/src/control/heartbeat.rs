@@ -15,21 +15,21 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode, NodeId, Uuid,
-    crash::{self, Point},
-    disk::{DiskNotice, DiskReport, ScrubOrder},
-    node::{Health, NodeState},
+    failpoint::{self, Failpoint},
+    disk_report::{DiskEvent, DiskReport, ScrubCommand},
+    node::{NodeLiveness, NodeState},
 };
 use dfs_proto::status::RpcError;
 
 use super::{
     Handle,
-    detector::Accuser,
-    disks::Quarantined,
-    inventory::{self, Held, Page},
-    repair::Job,
+    detector::FailureReporter,
+    disks::QuarantinedReplica,
+    inventory::{self, ReportedReplica, ReportPage},
+    repair::RepairJob,
     soft::{Report, Soft},
     space,
-    trim::Ready,
+    trim::VerifiedTrim,
 };
 use crate::fsm::{Command, Fact, Node, Reply, State};
 
@@ -40,106 +40,108 @@ const COMMAND_CHUNKS_MAX: usize = 4096;
 /// below the deadline of a heartbeat.
 const JOB_WAIT: Duration = Duration::from_millis(250);
 
-/// What a storage node reports when it starts.
+/// The registration request of a storage node.
 #[derive(Clone, Debug)]
-pub struct Registration {
-    /// Its identity, kept in its data directory.
+pub struct NodeRegistration {
+    /// Node identity, stored in its volumes.
     pub uuid: Uuid,
-    /// Its name.
+    /// Node name.
     pub name: String,
     /// `host:port`.
     pub address: String,
     /// Failure domain; may be empty.
     pub rack: String,
-    /// Bytes it may hold.
+    /// Capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes it holds.
+    /// Used bytes.
     pub used_bytes: u64,
-    /// Chunks it holds.
+    /// Number of stored replicas.
     pub chunk_count: u64,
-    /// Random number of this run of its process.
+    /// Random id of this run of the node's process.
     pub incarnation: u64,
 }
 
-/// What a storage node reports every few seconds.
+/// The periodic report of a storage node.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    /// The node that reports.
+    /// The sender.
     pub node: NodeId,
-    /// Random number of this run of its process.
+    /// Random id of this run of the node's process.
     pub incarnation: u64,
-    /// Bytes it may hold.
+    /// Capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes it holds.
+    /// Used bytes.
     pub used_bytes: u64,
-    /// Chunks it holds.
+    /// Number of stored replicas.
     pub chunk_count: u64,
-    /// Streams it serves.
+    /// Number of active streams.
     pub active_streams: u32,
-    /// Stored since the last acknowledged heartbeat.
-    pub added: Vec<Held>,
-    /// Deleted or found lost since then.
+    /// Replicas stored since the last acknowledged heartbeat.
+    pub added: Vec<ReportedReplica>,
+    /// Replicas deleted or found lost since the last acknowledged heartbeat.
     pub removed: Vec<ChunkId>,
-    /// Copies that it has deleted on order.
+    /// Replicas deleted on the leader's command.
     pub deleted: Vec<ChunkId>,
-    /// Nodes it could not reach.
+    /// Peers that the node could not reach.
     pub unreachable: Vec<NodeId>,
-    /// Number of the difference in `added` and `removed`. A repeated difference keeps its number.
+    /// Sequence number of the incremental report in `added` and `removed`; unchanged on
+    /// retransmission.
     pub seq: u64,
-    /// A page of its full inventory.
-    pub page: Option<Page>,
-    /// Copies that it was asked to confirm, and has read and found intact.
-    pub confirmed: Vec<ChunkId>,
-    /// Bad copies that it has quarantined.
-    pub quarantined: Vec<Quarantined>,
-    /// What happened to its disks.
-    pub notices: Vec<DiskNotice>,
-    /// State of each of its data directories.
+    /// A page of the full chunk report.
+    pub page: Option<ReportPage>,
+    /// Replicas that the node was asked to verify and found intact.
+    pub verified: Vec<ChunkId>,
+    /// Corrupt replicas that the node has quarantined.
+    pub quarantined: Vec<QuarantinedReplica>,
+    /// Volume failures, recoveries and completed scrub passes.
+    pub notices: Vec<DiskEvent>,
+    /// State of each volume.
     pub disks: Vec<DiskReport>,
-    /// The last order about scrubs that it has carried out.
-    pub scrub_order: u64,
-    /// Whether its inventory has changed in a way that `added` and `removed` do not show.
-    pub inventory_due: bool,
-    /// Its clock, nanoseconds since the Unix epoch; 0 if not reported.
+    /// Id of the last scrub command that the node has executed.
+    pub executed_scrub_command: u64,
+    /// Whether the node's replicas changed in a way that the incremental report does not cover.
+    pub full_report_due: bool,
+    /// The node's clock in nanoseconds since the Unix epoch; 0 if not reported.
     pub clock_ns: i64,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Clone, Debug, Default)]
-pub struct Orders {
-    /// The node must register again.
+pub struct NodeCommands {
+    /// Whether the node must register again.
     pub register_again: bool,
-    /// Number of the last difference that was processed.
+    /// Sequence number of the last incremental report that was applied.
     pub acked_seq: u64,
-    /// Copies to delete.
+    /// Replicas to delete.
     pub delete: Vec<ChunkId>,
-    /// Copies to send, with the address of each target.
-    pub repair: Vec<(Job, String)>,
-    /// How many copies to send at the same time, not counting urgent ones.
+    /// Repair jobs, each with the address of its target.
+    pub repair: Vec<(RepairJob, String)>,
+    /// Number of non-urgent repair jobs to run concurrently.
     pub streams: u32,
-    /// Copies to read and confirm.
-    pub confirm: Vec<ChunkId>,
-    /// An order about its scrubs that it has not carried out yet.
-    pub scrub: Option<ScrubOrder>,
-    /// Page of the inventory to send.
-    pub inventory: Option<inventory::Request>,
-    /// Whether the node should send its next heartbeat at once, because it repairs.
+    /// Replicas to read and verify.
+    pub verify: Vec<ChunkId>,
+    /// A scrub command that the node has not executed yet.
+    pub scrub: Option<ScrubCommand>,
+    /// The page of the full chunk report to send next.
+    pub full_report: Option<inventory::PageRequest>,
+    /// Whether the node should send its next heartbeat immediately, to poll for repair jobs.
     pub more: bool,
     /// Term of the leader.
     pub term: u64,
-    /// Number of the leadership, by which the node recognizes a leader that was restarted in its term.
-    pub leadership: u64,
+    /// Incarnation of the leader, by which the node detects a leader that restarted within its
+    /// term.
+    pub leader_incarnation: u64,
 }
 
-/// What a node's report says about one chunk that it holds.
-enum Sighting {
-    /// Recorded, or about to be deleted anyway.
-    Nothing,
-    /// Referenced, but this copy is not recorded.
+/// How a reported replica relates to the metadata.
+enum ReplicaStatus {
+    /// Recorded, or already a pending delete.
+    Known,
+    /// The chunk is referenced, but this replica is not recorded.
     Unrecorded,
-    /// No version lists it.
-    Unknown,
-    /// Its length differs from that of the chunk.
+    /// No version references the chunk.
+    Orphan,
+    /// Its length differs from the chunk's.
     WrongLength,
 }
 
@@ -148,12 +150,12 @@ impl Handle {
     ///
     /// # Errors
     /// The refusals of the state machine, and the errors of [`crate::raft::Handle::propose`].
-    pub async fn register(&self, asked: Registration) -> Result<NodeId, RpcError> {
-        let was_away = self.inner.raft.peek(|state| {
+    pub async fn register(&self, asked: NodeRegistration) -> Result<NodeId, RpcError> {
+        let was_away = self.inner.raft.read_local(|state| {
             let known = state.nodes().find(|node| node.uuid == asked.uuid);
-            known.is_some_and(|node| node.health != Health::Alive)
+            known.is_some_and(|node| node.health != NodeLiveness::Alive)
         });
-        let Registration {
+        let NodeRegistration {
             uuid,
             name,
             address,
@@ -177,7 +179,7 @@ impl Handle {
                 self.displaced(uuid, &address);
             }
         })?;
-        crash::point(Point::RegistrationApplied);
+        failpoint::hit(Failpoint::RegistrationApplied);
         let Reply::Node { node, created } = reply else {
             return Err(RpcError::new(
                 ErrorCode::Internal,
@@ -186,7 +188,7 @@ impl Handle {
         };
         let registered_ns = self.inner.raft.now_ns();
         // With fewer chunks than recorded, one of its disks may be gone.
-        let is_reduced = self.inner.raft.peek(|state| {
+        let is_reduced = self.inner.raft.read_local(|state| {
             let recorded = state.node(node).map_or(0, |node| node.chunk_count);
             chunk_count < recorded
         });
@@ -210,7 +212,7 @@ impl Handle {
             soft.inventories.registered(node, now);
             // The node may have another disk, or have lost one of several; the inventory will show what is there.
             // Chunks of files that are being written are not recorded yet; they are searched for again once they are.
-            soft.unknown.forget_node(node);
+            soft.unknown.remove_node(node);
             if is_reduced {
                 soft.lost_disk(node, registered_ns, now);
             }
@@ -222,9 +224,9 @@ impl Handle {
 
     /// Refuses an identity that a live node already uses at another address.
     fn check_place(&self, uuid: Uuid, address: &str, incarnation: u64) -> Result<(), RpcError> {
-        let rival = self.inner.raft.peek(|state| {
+        let rival = self.inner.raft.read_local(|state| {
             let is_rival = |node: &&Node| {
-                let is_same = node.uuid == uuid && node.is_member() && node.health == Health::Alive;
+                let is_same = node.uuid == uuid && node.is_member() && node.health == NodeLiveness::Alive;
                 is_same && node.address != address && node.incarnation != incarnation
             };
             state.nodes().find(is_rival).cloned()
@@ -240,8 +242,9 @@ impl Handle {
         };
         self.displaced(uuid, address);
         let message = format!(
-            "node {id} ({name}) runs at {place} with the same identity: the data directory was copied, or its disks were spread over \
-             two machines; give each process data directories of its own"
+            "node {id} ({name}) is running at {place} with the same identity: the data \
+             directory was copied, or its volumes were split between two machines; give each \
+             process its own data directories"
         );
         Err(RpcError::new(ErrorCode::AlreadyExists, message))
     }
@@ -250,7 +253,7 @@ impl Handle {
     /// likely the same machine with another disk), or its identity comes from another address. If the node that counts
     /// as alive has missed a heartbeat, it becomes suspect at once, and the next attempt to register replaces it.
     fn displaced(&self, uuid: Uuid, address: &str) {
-        let rivals: Vec<NodeId> = self.inner.raft.peek(|state| {
+        let rivals: Vec<NodeId> = self.inner.raft.read_local(|state| {
             let is_rival = |n: &&Node| (n.uuid == uuid) != (n.address == address);
             state.nodes().filter(is_rival).map(|n| n.id).collect()
         });
@@ -258,7 +261,7 @@ impl Handle {
         let _ = self.lead(|soft, now| {
             rivals
                 .iter()
-                .for_each(|rival| soft.detector.accuse(*rival, Accuser::Successor, now));
+                .for_each(|rival| soft.detector.report_failure(*rival, FailureReporter::Successor, now));
         });
     }
 
@@ -270,7 +273,7 @@ impl Handle {
         self.apply(Command::DeregisterNode { node, incarnation })
             .await?;
         tracing::info!(%node, "storage node stopped");
-        self.lead(|soft, _| soft.detector.left(node))
+        self.lead(|soft, _| soft.detector.record_shutdown(node))
     }
 
     /// A storage node is starting. Before it registers it counts its chunks, which takes minutes on a full disk. As
@@ -279,7 +282,7 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn starting(&self, uuid: Uuid) -> Result<(), RpcError> {
-        let node = self.inner.raft.peek(|state| {
+        let node = self.inner.raft.read_local(|state| {
             state
                 .nodes()
                 .find(|node| node.uuid == uuid)
@@ -287,7 +290,7 @@ impl Handle {
         });
         self.lead(|soft, now| {
             node.into_iter()
-                .for_each(|node| soft.detector.expect(node, now))
+                .for_each(|node| soft.detector.expect_return(node, now))
         })
     }
 
@@ -295,11 +298,11 @@ impl Handle {
     ///
     /// # Errors
     /// The errors of [`crate::raft::Handle::propose`]. The node then repeats the same difference.
-    pub async fn heartbeat(&self, mut beat: Heartbeat) -> Result<Orders, RpcError> {
+    pub async fn heartbeat(&self, mut beat: Heartbeat) -> Result<NodeCommands, RpcError> {
         let known = self
             .inner
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 state
                     .node(beat.node)
                     .map(|node| (node.incarnation, node.is_member()))
@@ -309,11 +312,11 @@ impl Handle {
         let term = self.term();
         if !known {
             let leadership = self.lead(|soft, _| soft.leadership)?;
-            return Ok(Orders {
+            return Ok(NodeCommands {
                 register_again: true,
                 term,
-                leadership,
-                ..Orders::default()
+                leader_incarnation: leadership,
+                ..NodeCommands::default()
             });
         }
         self.note_report(&beat)?;
@@ -326,7 +329,7 @@ impl Handle {
         )
         .await?;
         self.take_difference(&beat).await?;
-        self.take_confirmed(beat.node, &beat.confirmed).await?;
+        self.take_confirmed(beat.node, &beat.verified).await?;
         if let Some(page) = beat.page {
             self.take_page(beat.node, page).await?;
         }
@@ -342,10 +345,10 @@ impl Handle {
     /// Whether `node` has repair jobs, or may get some at any moment because another node is suspect. If that one turns
     /// out to be dead, copying must not wait for the next heartbeat.
     fn may_repair(&self, node: NodeId) -> Result<bool, RpcError> {
-        let alarm = self.inner.raft.peek(|state| {
+        let alarm = self.inner.raft.read_local(|state| {
             let now_ns = self.inner.raft.now_ns();
             let is_alarming = |n: &Node| {
-                n.health == Health::Suspect && n.chunk_count > 0 && !n.is_excused(now_ns)
+                n.health == NodeLiveness::Suspect && n.chunk_count > 0 && !n.is_excused(now_ns)
             };
             state.nodes().any(is_alarming) && state.node(node).is_some_and(|n| n.chunk_count > 0)
         });
@@ -354,8 +357,8 @@ impl Handle {
 
     /// Delays the answer to a node that repairs until there is a next job for it, because a chunk takes milliseconds
     /// and the next heartbeat is seconds away.
-    async fn await_jobs(&self, node: NodeId, orders: Orders) -> Result<Orders, RpcError> {
-        if !orders.repair.is_empty() || orders.inventory.is_some() || orders.more {
+    async fn await_jobs(&self, node: NodeId, orders: NodeCommands) -> Result<NodeCommands, RpcError> {
+        if !orders.repair.is_empty() || orders.full_report.is_some() || orders.more {
             return Ok(orders);
         }
         let planned = self.inner.planned.notified();
@@ -374,7 +377,7 @@ impl Handle {
             clock_ns,
             ..
         } = *beat;
-        let accused: Vec<NodeId> = self.inner.raft.peek(|state| {
+        let accused: Vec<NodeId> = self.inner.raft.read_local(|state| {
             beat.unreachable
                 .iter()
                 .copied()
@@ -385,12 +388,12 @@ impl Handle {
         let recorded = self
             .inner
             .raft
-            .peek(|state| state.node(node).map_or(0, |node| node.chunk_count));
+            .read_local(|state| state.node(node).map_or(0, |node| node.chunk_count));
         self.lead(|soft, now| {
             self.note_space(soft, node, capacity_bytes, used_bytes);
             // The leader before this one may have been searching for copies that were lost with a disk.
             if !soft.has_beaten(node) && chunk_count < recorded {
-                soft.inventories.search(node);
+                soft.inventories.rescan(node);
             }
             let clock = (clock_ns > 0).then_some((clock_ns, now));
             soft.heard(
@@ -406,21 +409,21 @@ impl Handle {
                 now,
             );
             // The notice of the failure may have gone to the leader before this one.
-            if soft.disks.heard(node, beat.disks.clone(), beat.scrub_order) {
+            if soft.disks.update(node, beat.disks.clone(), beat.executed_scrub_command) {
                 soft.lost_disk(node, now_ns, now);
             }
-            if beat.inventory_due {
-                soft.inventories.search(node);
+            if beat.full_report_due {
+                soft.inventories.rescan(node);
                 soft.inventories.restart(node, now);
             }
-            soft.detector.missed(node, &accused, now);
+            soft.detector.record_unreachable_peers(node, &accused, now);
         })
     }
 
     /// A node that was away is back. Records an event if it comes and goes repeatedly.
     pub(super) fn note_return(&self, soft: &mut Soft, node: NodeId, now: Instant) {
-        if let Some(times) = soft.detector.returned(node, now) {
-            tracing::warn!(%node, times, "storage node keeps disconnecting: nothing new is placed on it for a while");
+        if let Some(times) = soft.detector.record_return(node, now) {
+            tracing::warn!(%node, times, "storage node is flapping: placement avoids it for a while");
             self.record_event(Fact::NodeFlapping {
                 node,
                 times: times.into(),
@@ -446,7 +449,7 @@ impl Handle {
             }
             false if was_low => {
                 soft.low_on_space.remove(&node);
-                tracing::info!(%node, used_bytes, capacity_bytes, "storage node has room again");
+                tracing::info!(%node, used_bytes, capacity_bytes, "storage node is no longer nearly full");
                 self.record_event(Fact::SpaceRecovered {
                     node,
                     used_bytes,
@@ -463,9 +466,9 @@ impl Handle {
         // Before the record is read: a publication that comes later is compared with this.
         let early = self.lead(|soft, _| self.note_lost(soft, node, &beat.removed))?;
         if early > 0 {
-            tracing::info!(%node, chunks = early, "copies of chunks that no file lists are lost");
+            tracing::info!(%node, chunks = early, "replicas of uncommitted chunks are lost");
         }
-        let lost: Vec<ChunkId> = self.inner.raft.peek(|state| {
+        let lost: Vec<ChunkId> = self.inner.raft.read_local(|state| {
             let recorded = |chunk: &ChunkId| {
                 state
                     .chunk(*chunk)
@@ -479,8 +482,8 @@ impl Handle {
                 .filter(recorded)
                 .collect()
         });
-        self.lose(node, lost, "the node reported them gone").await?;
-        let confirmed: Vec<ChunkId> = self.inner.raft.peek(|state| {
+        self.lose(node, lost, "the node reported them lost").await?;
+        let confirmed: Vec<ChunkId> = self.inner.raft.read_local(|state| {
             beat.deleted
                 .iter()
                 .copied()
@@ -488,7 +491,7 @@ impl Handle {
                 .collect()
         });
         for chunks in confirmed.chunks(COMMAND_CHUNKS_MAX) {
-            crash::point(Point::DeletionHeard);
+            failpoint::hit(Failpoint::DeletionReported);
             self.apply(Command::ConfirmDeleted {
                 node,
                 chunks: chunks.to_vec(),
@@ -497,31 +500,31 @@ impl Handle {
         }
         self.lead(|soft, _| {
             for chunk in beat.removed.iter().chain(&beat.deleted) {
-                soft.unknown.forget(node, *chunk);
-                soft.checks.settle(node, *chunk);
+                soft.unknown.remove(node, *chunk);
+                soft.checks.complete(node, *chunk);
                 if soft.trimmed.remove(&(node, *chunk)).is_some() {
-                    soft.planner.trust(*chunk, node);
+                    soft.planner.unblock_target(*chunk, node);
                 }
             }
             // It may get a new copy now.
             beat.deleted
                 .iter()
-                .for_each(|chunk| soft.planner.trust(*chunk, node));
+                .for_each(|chunk| soft.planner.unblock_target(*chunk, node));
         })
     }
 
     /// Records copies that are missing in the record, and notes chunks that the state does not know.
-    async fn take_held(&self, node: NodeId, held: &[Held]) -> Result<(), RpcError> {
+    async fn take_held(&self, node: NodeId, held: &[ReportedReplica]) -> Result<(), RpcError> {
         let mut unrecorded = Vec::new();
         let mut unknown = Vec::new();
-        self.inner.raft.peek(|state| {
+        self.inner.raft.read_local(|state| {
             for held in held {
                 match sighting(state, node, held) {
-                    Sighting::Nothing => {}
-                    Sighting::Unrecorded => unrecorded.push((held.chunk, node)),
-                    Sighting::Unknown => unknown.push((held.chunk, held.file)),
-                    Sighting::WrongLength => {
-                        tracing::warn!(%node, chunk = %held.chunk, length = held.length, "a copy has the wrong length");
+                    ReplicaStatus::Known => {}
+                    ReplicaStatus::Unrecorded => unrecorded.push((held.chunk, node)),
+                    ReplicaStatus::Orphan => unknown.push((held.chunk, held.file)),
+                    ReplicaStatus::WrongLength => {
+                        tracing::warn!(%node, chunk = %held.chunk, length = held.length, "a replica has the wrong length");
                     }
                 }
             }
@@ -530,11 +533,11 @@ impl Handle {
             // A disk may have been repaired while the node was stopped. Names alone do not show that, because copies
             // that cannot be read have names as well.
             held.iter()
-                .for_each(|held| soft.lost.is_back(node, held.chunk));
+                .for_each(|held| soft.lost.remove(node, held.chunk));
             unrecorded.retain(|(chunk, node)| !soft.is_trimmed(*chunk, &[*node]));
             unknown
                 .iter()
-                .for_each(|(chunk, file)| soft.unknown.note(node, *chunk, *file, now));
+                .for_each(|(chunk, file)| soft.unknown.insert(node, *chunk, *file, now));
         })?;
         for replicas in unrecorded.chunks(COMMAND_CHUNKS_MAX) {
             self.apply(Command::ReplicasAdded {
@@ -545,16 +548,16 @@ impl Handle {
         Ok(())
     }
 
-    async fn take_page(&self, node: NodeId, page: Page) -> Result<(), RpcError> {
-        let again = self.settings().inventory_interval;
-        let run = page.run;
-        let findings = self.lead(|soft, now| soft.inventories.page(node, page, now + again))??;
+    async fn take_page(&self, node: NodeId, page: ReportPage) -> Result<(), RpcError> {
+        let again = self.settings().full_report_interval;
+        let run = page.request_id;
+        let findings = self.lead(|soft, now| soft.inventories.compare_page(node, page, now + again))??;
         let Some(findings) = findings else {
             return Ok(());
         };
-        crash::point(Point::InventoryCompared);
+        failpoint::hit(Failpoint::ChunkReportCompared);
         self.take_held(node, &findings.present).await?;
-        let missing: Vec<ChunkId> = self.inner.raft.peek(|state| {
+        let missing: Vec<ChunkId> = self.inner.raft.read_local(|state| {
             let recorded = |chunk: &ChunkId| {
                 state
                     .chunk(*chunk)
@@ -562,10 +565,10 @@ impl Handle {
             };
             findings.missing.iter().copied().filter(recorded).collect()
         });
-        self.lose(node, missing, "they are not in its inventory")
+        self.lose(node, missing, "they are missing from the node's full chunk report")
             .await?;
-        crash::point(Point::InventoryApplied);
-        self.lead(|soft, now| soft.inventories.taken(node, run, findings.end, now + again))
+        failpoint::hit(Failpoint::ChunkReportApplied);
+        self.lead(|soft, now| soft.inventories.completed(node, run, findings.end, now + again))
     }
 
     pub(super) async fn lose(
@@ -577,16 +580,16 @@ impl Handle {
         if chunks.is_empty() {
             return Ok(());
         }
-        tracing::warn!(%node, chunks = chunks.len(), first = %chunks[0], why, "copies of chunks are lost");
+        tracing::warn!(%node, chunks = chunks.len(), first = %chunks[0], why, "replicas are lost");
         self.lead(|soft, now| {
             self.note_lost(soft, node, &chunks);
-            soft.planner.lost(&chunks, now);
-            soft.trimmer.forget_all(&chunks);
+            soft.planner.end_grace(&chunks, now);
+            soft.trimmer.cancel_all(&chunks);
             // Some may still be noted as unknown from an earlier report. The next look-up must not record copies that
             // are gone.
             chunks
                 .iter()
-                .for_each(|chunk| soft.unknown.forget(node, *chunk));
+                .for_each(|chunk| soft.unknown.remove(node, *chunk));
         })?;
         for chunks in chunks.chunks(COMMAND_CHUNKS_MAX) {
             self.apply(Command::ReplicasLost {
@@ -612,16 +615,16 @@ impl Handle {
         }
         let ready = self.lead(|soft, _| {
             for chunk in chunks {
-                soft.lost.is_back(node, *chunk);
-                if let Some(reason) = soft.checks.settle(node, *chunk) {
-                    tracing::info!(%chunk, %node, reason, "a copy that was reported as bad is intact");
+                soft.lost.remove(node, *chunk);
+                if let Some(reason) = soft.checks.complete(node, *chunk) {
+                    tracing::info!(%chunk, %node, reason, "a replica that was reported as corrupt is intact");
                 }
             }
-            soft.trimmer.confirmed(node, chunks)
+            soft.trimmer.verified(node, chunks)
         })?;
         let mut by_victim: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
-        self.inner.raft.peek(|state| {
-            for Ready { chunk, victim, .. } in ready
+        self.inner.raft.read_local(|state| {
+            for VerifiedTrim { chunk, victim, .. } in ready
                 .iter()
                 .filter(|ready| is_still_over_replicated(state, ready))
             {
@@ -637,18 +640,18 @@ impl Handle {
     /// Drops surplus copies after the others were confirmed: first from the record, then from the disk.
     async fn trim(&self, victim: NodeId, mut chunks: Vec<ChunkId>) -> Result<(), RpcError> {
         self.lead(|soft, now| {
-            let wanted = self.inner.raft.peek(|state| state.settings().replication);
+            let wanted = self.inner.raft.read_local(|state| state.settings().replication);
             chunks.retain(|chunk| soft.trim(victim, *chunk, wanted, now));
             for chunk in &chunks {
                 soft.planner
-                    .distrust(*chunk, victim, "a surplus copy is being deleted", now);
+                    .block_target(*chunk, victim, "an excess replica is being deleted", now);
             }
         })?;
         if chunks.is_empty() {
             return Ok(());
         }
-        tracing::info!(node = %victim, chunks = chunks.len(), "deleting surplus copies");
-        crash::point(Point::TrimConfirmed);
+        tracing::info!(node = %victim, chunks = chunks.len(), "deleting excess replicas");
+        failpoint::hit(Failpoint::TrimConfirmed);
         let dropped = self
             .apply(Command::ReplicasLost {
                 node: victim,
@@ -660,15 +663,15 @@ impl Handle {
             self.lead(|soft, _| {
                 for chunk in &chunks {
                     soft.trimmed.remove(&(victim, *chunk));
-                    soft.planner.trust(*chunk, victim);
+                    soft.planner.unblock_target(*chunk, victim);
                 }
             })?;
         } else {
-            crash::point(Point::TrimRecorded);
+            failpoint::hit(Failpoint::TrimRecorded);
             let length = |chunk: &ChunkId| {
                 self.inner
                     .raft
-                    .peek(|state| state.chunk(*chunk).map_or(0, |c| u64::from(c.length)))
+                    .read_local(|state| state.chunk(*chunk).map_or(0, |c| u64::from(c.length)))
             };
             let bytes = chunks.iter().map(length).sum();
             self.record_event(Fact::CopiesTrimmed {
@@ -680,12 +683,12 @@ impl Handle {
         dropped.map(drop)
     }
 
-    fn orders(&self, node: NodeId) -> Result<Orders, RpcError> {
+    fn orders(&self, node: NodeId) -> Result<NodeCommands, RpcError> {
         let term = self.term();
         let page = self.settings().delete_page;
-        let limit = self.settings().inventory_page;
+        let limit = self.settings().full_report_page;
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 // After a restore, an older backup may still be needed, and it may list the doomed chunks.
                 let doomed =
                     state
@@ -712,39 +715,39 @@ impl Handle {
                     })
                     .collect();
                 let recorded = |after, limit| state.chunks_on(node, after).take(limit).collect();
-                let was_under_way = soft.inventories.is_under_way(node);
+                let was_under_way = soft.inventories.is_in_progress(node);
                 let inventory = soft.inventories.request(node, now, limit, recorded);
-                if soft.inventories.is_under_way(node) && !was_under_way {
-                    soft.unknown.inventory_begins(node);
+                if soft.inventories.is_in_progress(node) && !was_under_way {
+                    soft.unknown.clear_overflow(node);
                 }
                 let streams = soft.planner.streams();
-                let mut confirm = soft.trimmer.asks(node);
-                confirm.extend(soft.checks.asks(node));
-                let scrub = soft.disks.order(node);
+                let mut confirm = soft.trimmer.requests_for(node);
+                confirm.extend(soft.checks.requests_for(node));
+                let scrub = soft.disks.pending_command(node);
                 let leadership = soft.leadership;
-                Orders {
+                NodeCommands {
                     delete,
                     repair,
                     streams,
-                    confirm,
+                    verify: confirm,
                     scrub,
-                    inventory,
+                    full_report: inventory,
                     term,
-                    leadership,
-                    ..Orders::default()
+                    leader_incarnation: leadership,
+                    ..NodeCommands::default()
                 }
             })
         })
     }
 }
 
-fn sighting(state: &State, node: NodeId, held: &Held) -> Sighting {
+fn sighting(state: &State, node: NodeId, held: &ReportedReplica) -> ReplicaStatus {
     match state.chunk(held.chunk) {
-        Some(chunk) if chunk.length != held.length => Sighting::WrongLength,
-        Some(chunk) if chunk.replicas.contains(&node) => Sighting::Nothing,
-        Some(_) => Sighting::Unrecorded,
-        None if state.is_doomed(node, held.chunk) => Sighting::Nothing,
-        None => Sighting::Unknown,
+        Some(chunk) if chunk.length != held.length => ReplicaStatus::WrongLength,
+        Some(chunk) if chunk.replicas.contains(&node) => ReplicaStatus::Known,
+        Some(_) => ReplicaStatus::Unrecorded,
+        None if state.is_doomed(node, held.chunk) => ReplicaStatus::Known,
+        None => ReplicaStatus::Orphan,
     }
 }
 
@@ -754,7 +757,7 @@ pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32)
     let is_sure = |id: &&NodeId| {
         state
             .node(**id)
-            .is_some_and(|node| node.is_member() && node.health == Health::Alive)
+            .is_some_and(|node| node.is_member() && node.health == NodeLiveness::Alive)
     };
     state.chunk(chunk).is_none_or(|chunk| {
         let sure = chunk.replicas.iter().filter(is_sure).count();
@@ -763,11 +766,11 @@ pub(super) fn may_trim(state: &State, node: NodeId, chunk: ChunkId, others: u32)
 }
 
 /// Whether all confirmed copies are still recorded and on live nodes, in addition to the one that is to go.
-fn is_still_over_replicated(state: &State, ready: &Ready) -> bool {
-    let Ready {
+fn is_still_over_replicated(state: &State, ready: &VerifiedTrim) -> bool {
+    let VerifiedTrim {
         chunk,
         victim,
-        confirmed,
+        verified: confirmed,
     } = ready;
     let is_alive = |id: &NodeId| {
         state
@@ -787,9 +790,9 @@ fn is_still_over_replicated(state: &State, ready: &Ready) -> bool {
 }
 
 /// Whether the copy that a job makes is still missing.
-fn is_wanted(state: &State, job: &Job) -> bool {
+fn is_wanted(state: &State, job: &RepairJob) -> bool {
     state.chunk(job.chunk).is_some_and(|chunk| {
-        let is_moved = job.moving && state.rebalance().running && chunk.is_published();
+        let is_moved = job.is_move && state.rebalance().running && chunk.is_published();
         let missing = chunk.counted() < state.settings().replication || job.urgent || is_moved;
         let is_between =
             chunk.replicas.contains(&job.source) && !chunk.replicas.contains(&job.target);

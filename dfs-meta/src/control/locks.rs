@@ -7,7 +7,7 @@
 
 use dfs_common::{
     InodeId, SessionId,
-    lock::{Class, Lock, Locks},
+    lock::{LockClass, Lock, LockTable},
 };
 use tokio::sync::{Notify, futures::Notified};
 
@@ -52,7 +52,7 @@ impl Releases {
 /// The locks of all sessions.
 #[derive(Debug, Default)]
 pub(super) struct SessionLocks {
-    held: Locks,
+    held: LockTable,
     /// Locks released by sessions that have not sent their set yet.
     given_up: Vec<(InodeId, Lock)>,
     /// Whether all sessions from the time of earlier leaders have sent their sets or have ended. This stays true,
@@ -75,7 +75,7 @@ impl SessionLocks {
     ) -> Vec<(InodeId, Lock)> {
         let refused = locks
             .into_iter()
-            .filter(|(ino, lock)| self.held.take(*ino, *lock).is_err())
+            .filter(|(ino, lock)| self.held.try_lock(*ino, *lock).is_err())
             .collect();
         let (own, others) = std::mem::take(&mut self.given_up)
             .into_iter()
@@ -83,7 +83,7 @@ impl SessionLocks {
         self.given_up = others;
         for (ino, lock) in own {
             self.held
-                .give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+                .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         }
         refused
     }
@@ -93,13 +93,13 @@ impl SessionLocks {
     /// # Errors
     /// A conflicting lock.
     pub(super) fn take(&mut self, ino: InodeId, wish: Lock) -> Result<(), Lock> {
-        self.held.take(ino, wish)
+        self.held.try_lock(ino, wish)
     }
 
     /// Releases the lock on the whole file that the owner of `wish` has, if `wish` is such a lock: flock(2) does this
     /// before it takes another.
     pub(super) fn trade_in(&mut self, ino: InodeId, wish: &Lock) -> bool {
-        wish.class == Class::Whole && self.held.give_up(ino, wish.class, wish.owner, 0, u64::MAX)
+        wish.class == LockClass::Flock && self.held.unlock(ino, wish.class, wish.owner, 0, u64::MAX)
     }
 
     /// Returns a lock that conflicts with `wish`, if there is one.
@@ -110,7 +110,7 @@ impl SessionLocks {
     /// Releases what the owner of `lock` holds in its range. `is_heard` tells whether its session has sent its set.
     pub(super) fn give_up(&mut self, ino: InodeId, lock: Lock, is_heard: bool) {
         self.held
-            .give_up(ino, lock.class, lock.owner, lock.start, lock.end);
+            .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         if !is_heard && self.given_up.len() < LOCKS_MAX {
             self.given_up.push((ino, lock));
         }
@@ -125,21 +125,21 @@ impl SessionLocks {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::lock::{Kind, Owner};
+    use dfs_common::lock::{LockMode, LockOwner};
 
     use super::*;
 
     const FILE: InodeId = InodeId(7);
 
     fn lock(session: u64) -> Lock {
-        let owner = Owner {
+        let owner = LockOwner {
             session: SessionId(session),
             number: 9,
         };
         Lock {
-            class: Class::Whole,
+            class: LockClass::Flock,
             owner,
-            kind: Kind::Exclusive,
+            kind: LockMode::Exclusive,
             start: 0,
             end: u64::MAX,
             pid: 1,

@@ -1,15 +1,15 @@
-//! Copies that were lost before a published version listed their chunks.
+//! Replicas that were lost before their chunks were committed.
 //!
 //! ```text
-//!   chunk stored on 1, 2, 3 ──► 1 reports its copy as gone ──► file published with copies on 1, 2, 3
+//!   chunk stored on 1, 2, 3 ──► 1 reports its replica lost ──► file committed with replicas on 1, 2, 3
 //! ```
 //!
-//! The writer names the nodes that have stored a chunk when it publishes the file, which may be hours later. So reports
-//! about chunks that the record does not list yet must be remembered. A chunk that has no copy left is not published,
-//! and the copies that are gone are removed from the record of the others.
+//! The writer lists the nodes that stored a chunk when it commits, which may be hours later, so
+//! loss reports for uncommitted chunks must be kept. A commit is rejected if a chunk has no replica
+//! left; otherwise the lost replicas are removed from the metadata afterwards.
 //!
-//! Only what a node has reported about this very chunk counts. Each node repeats its reports to a new leader, and to
-//! one that was restarted.
+//! Only a node's report about that exact chunk counts. Nodes repeat their reports to a new or
+//! restarted leader.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,64 +23,64 @@ use lru::LruCache;
 use super::{Handle, soft::Soft};
 use crate::fsm::{Chunk, State};
 
-/// Most chunks that are remembered. Copies of a forgotten one are found by an inventory after the publication.
+/// Maximum number of tracked chunks. A full chunk report finds the lost replicas of evicted ones.
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
 
-/// Most chunks that are compared with the record at once, because this holds the state's lock.
+/// Maximum number of chunks compared with the metadata in one round.
 const COMPARED_MAX: usize = 1000;
 
 #[derive(Debug)]
-struct Lost {
+struct LostChunk {
     /// The nodes that have lost it. Never empty.
     nodes: Vec<NodeId>,
-    /// When the first of them said so, in nanoseconds since the Unix epoch.
+    /// Time of the first report, in nanoseconds since the Unix epoch.
     since_ns: i64,
 }
 
-/// Lost copies of chunks that no published version lists yet.
+/// Lost replicas of uncommitted chunks.
 #[derive(Debug)]
-pub(super) struct LostCopies {
-    chunks: LruCache<ChunkId, Lost>,
-    /// Chunks that are still to be compared with the record, before all are compared again.
-    rest: Vec<ChunkId>,
-    /// When the oldest file was opened that was being written as `rest` was filled.
+pub(super) struct LostReplicaTable {
+    chunks: LruCache<ChunkId, LostChunk>,
+    /// Chunks that the current pass has yet to compare with the metadata.
+    unchecked: Vec<ChunkId>,
+    /// Start of the oldest write lease when the current pass began.
     oldest_ns: i64,
 }
 
-impl Default for LostCopies {
+impl Default for LostReplicaTable {
     fn default() -> Self {
         Self {
             chunks: LruCache::new(CHUNKS_MAX),
-            rest: Vec::new(),
+            unchecked: Vec::new(),
             oldest_ns: 0,
         }
     }
 }
 
-impl LostCopies {
-    /// Notes that `node` has lost its copies of `chunks`, as far as no published version lists them. Returns how many
-    /// of these are news.
-    fn note(&mut self, state: &State, node: NodeId, chunks: &[ChunkId], now_ns: i64) -> usize {
-        let mut news = 0;
+impl LostReplicaTable {
+    /// Records that `node` has lost those of `chunks` that are not committed. Returns the number of
+    /// new entries.
+    fn insert(&mut self, state: &State, node: NodeId, chunks: &[ChunkId], now_ns: i64) -> usize {
+        let mut added = 0;
         for chunk in chunks
             .iter()
             .filter(|id| !state.chunk(**id).is_some_and(Chunk::is_acknowledged))
         {
-            let Lost { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || Lost {
+            let LostChunk { nodes, .. } = self.chunks.get_or_insert_mut(*chunk, || LostChunk {
                 nodes: Vec::new(),
                 since_ns: now_ns,
             });
             if !nodes.contains(&node) {
                 nodes.push(node);
-                news += 1;
+                added += 1;
             }
         }
-        news
+        added
     }
 
-    /// `node` has a copy of `chunk` again.
-    pub(super) fn is_back(&mut self, node: NodeId, chunk: ChunkId) {
-        if let Some(Lost { nodes, .. }) = self.chunks.peek_mut(&chunk) {
+    /// Records that `node` has a replica of `chunk` again.
+    pub(super) fn remove(&mut self, node: NodeId, chunk: ChunkId) {
+        if let Some(LostChunk { nodes, .. }) = self.chunks.peek_mut(&chunk) {
             nodes.retain(|of| *of != node);
             if nodes.is_empty() {
                 self.chunks.pop(&chunk);
@@ -88,26 +88,26 @@ impl LostCopies {
         }
     }
 
-    /// `node` may have all its copies again.
-    pub(super) fn forget_node(&mut self, node: NodeId) {
-        self.chunks.retain(|_, Lost { nodes, .. }| {
+    /// Removes all entries of `node`.
+    pub(super) fn remove_node(&mut self, node: NodeId) {
+        self.chunks.retain(|_, LostChunk { nodes, .. }| {
             nodes.retain(|of| *of != node);
             !nodes.is_empty()
         });
     }
 
-    /// Compares some of the chunks with the record. Returns those that a publication has listed since, with the lost
-    /// copies that it has recorded. Forgets those that none will list, because all files that were being written when
-    /// they were lost are closed.
-    fn published(&mut self, state: &State, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
-        if self.rest.is_empty() && !self.chunks.is_empty() {
-            self.rest = self.chunks.iter().map(|(id, _)| *id).collect();
+    /// Compares the next batch with the metadata. Returns the chunks that have been committed, each
+    /// with the lost replicas that the commit recorded. Drops chunks that can no longer be
+    /// committed, because all write leases that were open at the time of the loss have ended.
+    fn find_committed(&mut self, state: &State, now_ns: i64) -> Vec<(ChunkId, Vec<NodeId>)> {
+        if self.unchecked.is_empty() && !self.chunks.is_empty() {
+            self.unchecked = self.chunks.iter().map(|(id, _)| *id).collect();
             self.oldest_ns = state.oldest_pending_ns().unwrap_or(now_ns);
         }
         let mut published = Vec::new();
         for id in self
-            .rest
-            .split_off(self.rest.len().saturating_sub(COMPARED_MAX))
+            .unchecked
+            .split_off(self.unchecked.len().saturating_sub(COMPARED_MAX))
         {
             let Some(lost) = self.chunks.peek(&id) else {
                 continue;
@@ -134,7 +134,7 @@ impl Handle {
         let now_ns = self.inner.raft.now_ns();
         self.inner
             .raft
-            .peek(|state| soft.lost.note(state, node, chunks, now_ns))
+            .read_local(|state| soft.lost.insert(state, node, chunks, now_ns))
     }
 
     /// The nodes that have lost their copies of `chunks`, for each chunk of which one has.
@@ -168,7 +168,7 @@ impl Handle {
                     soft.checks.report(
                         *node,
                         *chunk,
-                        "it was lost before its file was published",
+                        "it was lost before its file was committed",
                         now,
                     );
                 }
@@ -182,7 +182,7 @@ impl Handle {
         let published = self.lead(|soft, _| {
             self.inner
                 .raft
-                .peek(|state| soft.lost.published(state, now_ns))
+                .read_local(|state| soft.lost.find_committed(state, now_ns))
         })?;
         let mut by_node: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
         for (id, nodes) in &published {
@@ -194,7 +194,7 @@ impl Handle {
             self.lose(
                 node,
                 chunks,
-                "they were lost before their file was published",
+                "they were lost before their file was committed",
             )
             .await?;
         }
@@ -213,15 +213,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn losses_that_no_file_needs_are_forgotten_some_at_a_time() {
-        let mut lost = LostCopies::default();
+    fn obsolete_entries_are_dropped_in_batches() {
+        let mut lost = LostReplicaTable::default();
         let state = State::default();
         let ids: Vec<ChunkId> = (0..=2 * COMPARED_MAX as u64)
             .map(|n| ChunkId::derive(FileId([1; 16]), n, 0))
             .collect();
-        assert_eq!(lost.note(&state, NodeId(1), &ids, 5), ids.len());
-        let left = |lost: &mut LostCopies, now_ns| {
-            assert_eq!(lost.published(&state, now_ns), []);
+        assert_eq!(lost.insert(&state, NodeId(1), &ids, 5), ids.len());
+        let left = |lost: &mut LostReplicaTable, now_ns| {
+            assert_eq!(lost.find_committed(&state, now_ns), []);
             lost.chunks.len()
         };
         assert_eq!(
@@ -231,21 +231,21 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_without_lost_copies_is_forgotten() {
-        let mut lost = LostCopies::default();
+    fn chunk_without_lost_replicas_is_dropped() {
+        let mut lost = LostReplicaTable::default();
         let state = State::default();
         let id = ChunkId([1; 32]);
-        lost.note(&state, NodeId(1), &[id], 5);
-        lost.note(&state, NodeId(2), &[id], 5);
-        lost.is_back(NodeId(1), id);
+        lost.insert(&state, NodeId(1), &[id], 5);
+        lost.insert(&state, NodeId(2), &[id], 5);
+        lost.remove(NodeId(1), id);
         assert_eq!(
             lost.chunks.peek(&id).map(|lost| &lost.nodes[..]),
             Some(&[NodeId(2)][..])
         );
-        lost.forget_node(NodeId(2));
+        lost.remove_node(NodeId(2));
         assert!(lost.chunks.is_empty());
-        lost.note(&state, NodeId(1), &[id], 5);
-        lost.is_back(NodeId(1), id);
+        lost.insert(&state, NodeId(1), &[id], 5);
+        lost.remove(NodeId(1), id);
         assert!(lost.chunks.is_empty());
     }
 }

@@ -4,50 +4,53 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_common::{
     ChunkId, ErrorCode, FileId, NodeId,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 use dfs_proto::status::RpcError;
 
 use super::{
     Handle,
-    patience::{CHUNKS_TIME, FILES_TIME, Patience},
+    patience::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
     placement::Candidate,
 };
 use crate::fsm::{Action, Admin, Command, Figure, Impact, Node, State, check_decision};
 
-/// Most paths listed of endangered files.
+/// Maximum number of listed paths of endangered files.
 const ENDANGERED_MAX: usize = 20;
-/// Most paths listed of files that would lose data. Higher, because whoever accepts the loss must see them.
+/// Maximum number of listed paths of files that would lose data. Higher, because the administrator
+/// must see them to accept the loss.
 const LOST_MAX: usize = 1000;
-/// Most chunks whose files are looked up.
+/// Maximum number of chunks whose files are looked up.
 const CHUNKS_MAX: usize = 1 << 18;
 
-/// What an administrator wants to do with a storage node.
+/// A change that an administrator requests for a storage node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum NodeChange {
     /// Copy all its chunks to other nodes.
     Drain,
-    /// End a drain: the node stays in service.
+    /// Cancel a drain and keep the node in service.
     Undrain,
-    /// Allow it to be silent for this long.
+    /// Do not declare it dead for this long.
     Maintenance(Duration),
-    /// End maintenance, so that its silence counts again.
+    /// End maintenance, so that the dead timeout applies again.
     EndMaintenance,
-    /// Remove it for good.
+    /// Remove it permanently.
     Remove {
-        /// Whether to remove it even if data is endangered or, provided that the node does not answer, lost.
-        lose: bool,
+        /// Whether to remove it even if data is endangered or, provided that the node is
+        /// unresponsive, lost.
+        force: bool,
     },
 }
 
-/// The effects of a verb, before or after it is carried out.
+/// The effects of a node change.
 #[derive(Clone, Debug)]
-pub struct Outlook {
+pub struct NodeChangePreview {
     /// The node before the change.
     pub node: Node,
     /// What the absence of the node means for its chunks.
     pub impact: Impact,
-    /// There was no time to look at all its chunks, so most figures of `impact` are lower bounds.
+    /// Whether the scan of the node's chunks was cut short, so that most counts in `impact` are
+    /// lower bounds.
     pub is_partial: bool,
     /// Paths of some of the files that would lose data.
     pub lost_paths: Vec<Arc<[u8]>>,
@@ -55,19 +58,20 @@ pub struct Outlook {
     pub lost_files: u64,
     /// Paths of some of the files that would be endangered.
     pub endangered_paths: Vec<Arc<[u8]>>,
-    /// How many files would have chunks with only one live copy left.
+    /// Number of files with chunks that would have only one live replica left.
     pub endangered_files: u64,
-    /// There are too many chunks or files to look up the files of all, so both numbers of files are lower bounds.
+    /// Whether both file counts are lower bounds, because there are too many chunks or files to
+    /// scan.
     pub more_files: bool,
-    /// Free bytes on the nodes that could take copies.
-    pub room_bytes: u64,
-    /// Nodes that could take copies.
+    /// Free bytes on the nodes that could accept replicas.
+    pub free_bytes: u64,
+    /// Number of nodes that could accept replicas.
     pub targets: usize,
-    /// Why the verb cannot be carried out or completed; empty if nothing stands in the way.
-    pub obstacles: Vec<String>,
-    /// Problems to expect without the node, such as refused writes.
+    /// Reasons why the change cannot be applied or completed.
+    pub blockers: Vec<String>,
+    /// Problems to expect without the node, such as rejected writes.
     pub warnings: Vec<String>,
-    /// Whether it was carried out.
+    /// Whether the change was applied.
     pub done: bool,
 }
 
@@ -77,21 +81,21 @@ impl Handle {
     ///
     /// # Errors
     /// No node or several nodes have that name; a node that answers is to be removed with the last copies of chunks;
-    /// the refusals of the state machine; the errors of [`crate::raft::Handle::read`] and
+    /// the refusals of the state machine; the errors of [`crate::raft::Handle::read_linearizable`] and
     /// [`crate::raft::Handle::propose`].
     pub async fn change_node(
         &self,
         name: &str,
-        verb: Verb,
+        change: NodeChange,
         dry_run: bool,
-    ) -> Result<Outlook, RpcError> {
-        let state = self.inner.raft.read(State::clone).await?;
+    ) -> Result<NodeChangePreview, RpcError> {
+        let state = self.inner.raft.read_linearizable(State::clone).await?;
         let node = find(&state, name)?.clone();
-        if matches!(verb, Verb::Remove { .. }) && !dry_run && state.is_recounting() {
-            let message = "copies are still being counted after a change: try again in a minute";
+        if matches!(change, NodeChange::Remove { .. }) && !dry_run && state.is_recounting() {
+            let message = "replicas are still being reclassified after a node change: try again in a minute";
             return Err(RpcError::new(ErrorCode::Overloaded, message));
         }
-        let action = action(verb, self.inner.raft.now_ns());
+        let action = action(change, self.inner.raft.now_ns());
         check_decision(self.inner.raft.now_ns(), &node, action)
             .map_err(|refusal| RpcError::new(refusal.code, refusal.message))?;
         let window = self.settings().placement_valid;
@@ -102,51 +106,51 @@ impl Handle {
             outlook(
                 &state,
                 node,
-                verb,
+                change,
                 &candidates,
                 reserve,
-                (CHUNKS_TIME, FILES_TIME),
+                (CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET),
             )
         };
         let looked = tokio::task::spawn_blocking(look).await;
         let mut outlook = looked
             .map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot look: {error}")))?;
-        if matches!(verb, Verb::Remove { .. })
-            && outlook.obstacles.is_empty()
-            && outlook.node.health != Health::Dead
+        if matches!(change, NodeChange::Remove { .. })
+            && outlook.blockers.is_empty()
+            && outlook.node.health != NodeLiveness::Dead
         {
             let id = outlook.node.id;
             // Once a drain is complete, no such chunks come to the node any more.
             let is_known = outlook.node.admin != Admin::Draining
-                || self.lead(|soft, now| soft.inventories.is_known(id, now))?;
+                || self.lead(|soft, now| soft.inventories.ensure_reported(id, now))?;
             let written = self.rests(&outlook.node)?.chunks;
             if !is_known {
-                let why = "it has not listed its chunks since it or the metadata leader started";
-                outlook.obstacles.push(format!(
-                    "is not drained yet: {why}; try again in some minutes"
+                let why = "it has not sent a full chunk report since it or the metadata leader started";
+                outlook.blockers.push(format!(
+                    "is not drained yet: {why}; try again in a few minutes"
                 ));
             } else if written > 0 {
                 let of = "part of files that are being written: wait until these are closed";
-                outlook.obstacles.push(format!(
+                outlook.blockers.push(format!(
                     "is not drained yet: {written} chunks on it are {of}"
                 ));
             }
         }
-        if matches!(verb, Verb::Remove { lose: true }) {
+        if matches!(change, NodeChange::Remove { force: true }) {
             self.check_loss(&outlook)?;
         }
         let is_refused =
-            matches!(verb, Verb::Remove { lose: false }) && !outlook.obstacles.is_empty();
+            matches!(change, NodeChange::Remove { force: false }) && !outlook.blockers.is_empty();
         if dry_run || is_refused {
             return Ok(outlook);
         }
         let id = outlook.node.id;
-        if matches!(verb, Verb::EndMaintenance) {
+        if matches!(change, NodeChange::EndMaintenance) {
             // Its process may have started a moment ago and not have reported yet.
-            self.lead(|soft, now| soft.detector.expect(id, now))?;
+            self.lead(|soft, now| soft.detector.expect_return(id, now))?;
         }
         self.apply(Command::Administer { node: id, action }).await?;
-        tracing::info!(node = %id, name = outlook.node.name, ?verb, "an administrator has changed a storage node");
+        tracing::info!(node = %id, name = outlook.node.name, ?change, "storage node changed by an administrator");
         outlook.done = true;
         // Plan the copies now, not in the next round.
         self.inner.finished.notify_one();
@@ -155,21 +159,22 @@ impl Handle {
 
     /// Refuses to give up chunks that can be read. The node may have returned since the administrator saw the losses and
     /// accepted them, and a request does not tell what was seen.
-    fn check_loss(&self, outlook: &Outlook) -> Result<(), RpcError> {
+    fn check_loss(&self, outlook: &NodeChangePreview) -> Result<(), RpcError> {
         let Node { id, name, .. } = &outlook.node;
         let lost = outlook.impact.lost.chunks;
         // Not taken from the outlook, which may be seconds old.
-        let is_alive = self.inner.raft.peek(|state| {
+        let is_alive = self.inner.raft.read_local(|state| {
             state
                 .node(*id)
-                .is_some_and(|node| node.health == Health::Alive)
+                .is_some_and(|node| node.health == NodeLiveness::Alive)
         });
-        if lost == 0 || !(is_alive || self.lead(|soft, now| soft.detector.is_beating(*id, now))?) {
+        if lost == 0 || !(is_alive || self.lead(|soft, now| soft.detector.is_responsive(*id, now))?) {
             return Ok(());
         }
         let message = format!(
-            "storage node {name} (number {id}) answers, and has the only readable copies of {lost} chunks: drain it to \
-             keep them, or stop it first to give them up"
+            "storage node {name} (number {id}) is responding and has the only readable \
+             replicas of {lost} chunks: drain it to keep them, or stop it first to discard \
+             them"
         );
         Err(RpcError::new(ErrorCode::NotPermitted, message))
     }
@@ -181,13 +186,13 @@ impl Handle {
     /// # Errors
     /// This node does not lead.
     pub fn rests(&self, node: &Node) -> Result<Figure, RpcError> {
-        let is_emptied = node.is_leaving() && node.health != Health::Dead;
+        let is_emptied = node.is_leaving() && node.health != NodeLiveness::Dead;
         let written: Vec<FileId> = if is_emptied {
             self.lead(|soft, _| soft.unknown.files_on(node.id).collect())?
         } else {
             Vec::new()
         };
-        Ok(self.inner.raft.peek(|state| {
+        Ok(self.inner.raft.read_local(|state| {
             let Figure { chunks, bytes } = state.rests(node.id);
             let written = written
                 .iter()
@@ -206,7 +211,7 @@ impl Handle {
         // Uploads to placements made before the drain may still be in progress.
         let valid_ns =
             i64::try_from(self.settings().placement_valid.as_nanos()).unwrap_or(i64::MAX);
-        let due: Vec<(Node, Action)> = self.inner.raft.peek(|state| {
+        let due: Vec<(Node, Action)> = self.inner.raft.read_local(|state| {
             let due = |node: &Node| match node.admin {
                 Admin::Draining => {
                     let is_counted = node.state() == NodeState::Draining && !state.is_recounting();
@@ -229,7 +234,7 @@ impl Handle {
         });
         for (node, action) in due {
             // Chunks of files that are being written are known only from its inventory.
-            let is_known = |id| self.lead(|soft, now| soft.inventories.is_known(id, now));
+            let is_known = |id| self.lead(|soft, now| soft.inventories.ensure_reported(id, now));
             if action == Action::FinishDrain
                 && (!is_known(node.id)? || self.rests(&node)? != Figure::default())
             {
@@ -243,10 +248,10 @@ impl Handle {
                 .await
             {
                 Ok(_) => {
-                    tracing::info!(node = %node.id, ?action, "an administrator's change of a storage node is complete")
+                    tracing::info!(node = %node.id, ?action, "storage node change is complete")
                 }
                 // The node received another copy, or an administrator was faster. The next round looks again.
-                Err(error) if error.code == ErrorCode::Stale => {}
+                Err(error) if error.code == ErrorCode::NodeStateConflict => {}
                 Err(error) => return Err(error),
             }
         }
@@ -254,22 +259,22 @@ impl Handle {
     }
 }
 
-fn action(verb: Verb, now_ns: i64) -> Action {
-    match verb {
-        Verb::Drain => Action::Drain,
-        Verb::Undrain => Action::Undrain,
-        Verb::Maintenance(time) => {
+fn action(change: NodeChange, now_ns: i64) -> Action {
+    match change {
+        NodeChange::Drain => Action::Drain,
+        NodeChange::Undrain => Action::Undrain,
+        NodeChange::Maintenance(time) => {
             let span_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
             Action::StartMaintenance {
                 until_ns: now_ns.saturating_add(span_ns),
             }
         }
-        Verb::EndMaintenance => Action::EndMaintenance { expired: false },
-        Verb::Remove { lose } => Action::Remove { lose },
+        NodeChange::EndMaintenance => Action::EndMaintenance { expired: false },
+        NodeChange::Remove { force } => Action::Remove { lose: force },
     }
 }
 
-/// Finds a member by name, or else by number.
+/// Finds a member by name, or else by id.
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
     let named: Vec<&Node> = state
         .nodes()
@@ -296,7 +301,7 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
         .ok()
         .and_then(|number| state.node(NodeId(number)));
     let is_member = numbered.is_some_and(Node::is_member);
-    // A command that is repeated after the node of this name was removed must not hit the one with this number.
+    // A retry after the node with this name was removed must not hit the node with this id.
     let was_removed = state.nodes().any(|node| node.name == name);
     match numbered {
         Some(node) if is_member && !was_removed => return Ok(node),
@@ -306,7 +311,7 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
                 .filter(|_| is_member)
                 .map(|node| format!("; node number {name} is named {}", node.name));
             let message = format!(
-                "storage node {name} was removed from the cluster already{}",
+                "storage node {name} was already removed from the cluster{}",
                 other.unwrap_or_default()
             );
             return Err(RpcError::new(ErrorCode::NotPermitted, message));
@@ -325,35 +330,36 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Node, RpcError> {
     Err(RpcError::new(ErrorCode::NotFound, message))
 }
 
-/// What was found among the chunks of a node.
-struct Seen {
+/// Result of scanning the chunks of a node.
+struct ChunkScan {
     impact: Impact,
     /// Some of the chunks that would be lost.
     lost: BTreeSet<ChunkId>,
     /// Some of the chunks that would be endangered.
     endangered: BTreeSet<ChunkId>,
-    /// Number of chunks whose other copies are all on silent nodes. These copies count until their nodes are dead, so
-    /// the chunks are in more danger than the figures say.
-    unsure: u64,
-    /// There was no time to look at all chunks.
+    /// Number of chunks whose other replicas are all on unresponsive nodes. Those replicas count
+    /// until their nodes are dead, so the risk is higher than `impact` shows.
+    peers_unresponsive: u64,
+    /// Whether the scan was cut short.
     is_partial: bool,
 }
 
-fn look_at_chunks(state: &State, node: &Node, time: Duration) -> Seen {
+fn scan_chunks(state: &State, node: &Node, time: Duration) -> ChunkScan {
     let mut lost = BTreeSet::new();
     let mut endangered = BTreeSet::new();
     let mut unsure = 0;
-    let mut patience = Patience::new(time);
-    let mut impact = state.impact(node.id, || patience.go_on(), &mut |chunk, is_lost| {
+    let mut budget = ScanBudget::new(time);
+    let mut impact = state.impact(node.id, || budget.try_step(), &mut |chunk, is_lost| {
         let chunks = if is_lost { &mut lost } else { &mut endangered };
         if chunks.len() < CHUNKS_MAX {
             chunks.insert(chunk);
         }
         unsure += u64::from(is_lost && state.chunk(chunk).is_some_and(|chunk| chunk.live() > 1));
     });
-    let is_partial = patience.is_over();
+    let is_partial = budget.is_exhausted();
     if is_partial {
-        // These figures are known without a search. They are exact if no node is silent, and decide about a removal.
+        // These totals are maintained without a scan. They are exact if no node is unresponsive,
+        // and decide whether a removal is allowed.
         let known = state.removal_impact(node);
         let more = |a: Figure, b: Figure| if a.chunks > b.chunks { a } else { b };
         impact.holds = Figure {
@@ -365,31 +371,31 @@ fn look_at_chunks(state: &State, node: &Node, time: Duration) -> Seen {
         impact.spare = more(impact.spare, known.spare);
         impact.to_copy = more(impact.to_copy, known.to_copy);
     }
-    Seen {
+    ChunkScan {
         impact,
         lost,
         endangered,
-        unsure,
+        peers_unresponsive: unsure,
         is_partial,
     }
 }
 
-/// `times` limits the search among the chunks of the node, and then that among all files.
+/// `times` has the budgets for scanning the node's chunks and for scanning all files.
 fn outlook(
     state: &State,
     node: Node,
-    verb: Verb,
+    change: NodeChange,
     candidates: &[Candidate],
     reserve: u64,
     times: (Duration, Duration),
-) -> Outlook {
-    let Seen {
+) -> NodeChangePreview {
+    let ChunkScan {
         impact,
         lost,
         endangered,
-        unsure,
+        peers_unresponsive: unsure,
         is_partial,
-    } = look_at_chunks(state, &node, times.0);
+    } = scan_chunks(state, &node, times.0);
     let targets = || {
         candidates
             .iter()
@@ -402,21 +408,21 @@ fn outlook(
     };
     let room_bytes = targets().map(room).fold(0, u64::saturating_add);
     let targets = targets().count();
-    let obstacles = match verb {
-        Verb::Drain => drain_obstacles(state, &impact, room_bytes, targets),
-        Verb::Remove { .. } => {
-            let unseen = (is_partial && state.has_silent_nodes()).then(|| unseen_obstacle(state));
+    let obstacles = match change {
+        NodeChange::Drain => drain_blockers(state, &impact, room_bytes, targets),
+        NodeChange::Remove { .. } => {
+            let unseen = (is_partial && state.has_silent_nodes()).then(|| partial_scan_blocker(state));
             state
                 .removal_obstacle(&node, &impact)
                 .into_iter()
                 .chain(unseen)
                 .collect()
         }
-        Verb::Undrain | Verb::Maintenance(_) | Verb::EndMaintenance => Vec::new(),
+        NodeChange::Undrain | NodeChange::Maintenance(_) | NodeChange::EndMaintenance => Vec::new(),
     };
-    let warnings = match verb {
-        Verb::Undrain | Verb::EndMaintenance => Vec::new(),
-        Verb::Drain | Verb::Maintenance(_) | Verb::Remove { .. } => {
+    let warnings = match change {
+        NodeChange::Undrain | NodeChange::EndMaintenance => Vec::new(),
+        NodeChange::Drain | NodeChange::Maintenance(_) | NodeChange::Remove { .. } => {
             let settings = state.settings();
             let writes = write_warning(
                 settings.replication as usize,
@@ -425,18 +431,18 @@ fn outlook(
             );
             writes
                 .into_iter()
-                .chain((unsure > 0).then(|| silence_warning(state, unsure)))
+                .chain((unsure > 0).then(|| unresponsive_warning(state, unsure)))
                 .collect()
         }
     };
-    let mut patience = Patience::new(times.1);
-    let (lost_files, lost_paths) = paths_of(state, &lost, LOST_MAX, &mut patience);
+    let mut budget = ScanBudget::new(times.1);
+    let (lost_files, lost_paths) = paths_of(state, &lost, LOST_MAX, &mut budget);
     let (endangered_files, endangered_paths) =
-        paths_of(state, &endangered, ENDANGERED_MAX, &mut patience);
+        paths_of(state, &endangered, ENDANGERED_MAX, &mut budget);
     let more_files =
-        is_partial || patience.is_over() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
+        is_partial || budget.is_exhausted() || lost.len().max(endangered.len()) >= CHUNKS_MAX;
     let done = false;
-    Outlook {
+    NodeChangePreview {
         node,
         impact,
         is_partial,
@@ -445,35 +451,36 @@ fn outlook(
         endangered_paths,
         endangered_files,
         more_files,
-        room_bytes,
+        free_bytes: room_bytes,
         targets,
-        obstacles,
+        blockers: obstacles,
         warnings,
         done,
     }
 }
 
-/// Warns of chunks whose only other copies are on silent nodes.
-fn silence_warning(state: &State, chunks: u64) -> String {
+/// Warns about chunks whose other replicas are all on unresponsive nodes.
+fn unresponsive_warning(state: &State, chunks: u64) -> String {
     format!(
-        "{chunks} chunks on it have other copies only on nodes that do not answer now ({})",
-        silent_nodes(state)
+        "{chunks} chunks on this node have their other replicas only on unresponsive nodes \
+         ({})",
+        unresponsive_nodes(state)
     )
 }
 
-/// Without a search, copies on silent nodes cannot be told from others.
-fn unseen_obstacle(state: &State) -> String {
-    let silent = silent_nodes(state);
+/// Without a complete scan, replicas on unresponsive nodes cannot be distinguished from others.
+fn partial_scan_blocker(state: &State) -> String {
+    let silent = unresponsive_nodes(state);
     format!(
-        "holds too many chunks to look at them all, and some may have their other copies only on nodes that do not \
-         answer now ({silent})"
+        "holds too many chunks to scan, and some may have their other replicas only on \
+         unresponsive nodes ({silent})"
     )
 }
 
-fn silent_nodes(state: &State) -> String {
+fn unresponsive_nodes(state: &State) -> String {
     let silent = state
         .nodes()
-        .filter(|node| node.health == Health::Suspect)
+        .filter(|node| node.health == NodeLiveness::Suspect)
         .map(|node| node.name.as_str());
     silent.collect::<Vec<_>>().join(", ")
 }
@@ -487,46 +494,50 @@ fn write_warning(replication: usize, write_quorum: usize, left: usize) -> Option
     };
     if left < write_quorum {
         return Some(format!(
-            "{nodes} alive and in service: writes are refused without it, since {write_quorum} copies must be durable"
+            "{nodes} alive and in service: without this node, writes are rejected because the \
+             write quorum is {write_quorum}"
         ));
     }
     let is_short = left < replication;
     is_short
-        .then(|| format!("{nodes} alive and in service: what is written without it has {left} copies of {replication}"))
+        .then(|| format!("{nodes} alive and in service: without this node, new chunks get {left} of \
+         {replication} replicas"))
 }
 
 /// Reasons why a drain could not be completed.
-fn drain_obstacles(state: &State, impact: &Impact, room_bytes: u64, targets: usize) -> Vec<String> {
+fn drain_blockers(state: &State, impact: &Impact, room_bytes: u64, targets: usize) -> Vec<String> {
     let mut obstacles = Vec::new();
     let wanted = state.settings().replication as usize;
     if impact.to_copy.chunks > 0 && targets < wanted {
         obstacles.push(format!(
-            "every chunk needs {wanted} copies, but only {targets} other nodes are alive and in service"
+            "every chunk needs {wanted} replicas, but only {targets} other nodes are alive \
+             and in service"
         ));
     }
     if impact.to_copy.bytes > room_bytes {
         let lacks = impact.to_copy.bytes - room_bytes;
         obstacles.push(format!(
-            "the other nodes have {room_bytes} bytes of room, {lacks} fewer than its copies need"
+            "the other nodes have {room_bytes} bytes free, {lacks} less than its replicas \
+             need"
         ));
     }
     obstacles
 }
 
-/// How many files contain one of `chunks`, and the paths of some of them, sorted. Visits every version, if there is
-/// time.
+/// Returns the number of files that contain any of `chunks`, and up to `most` of their paths,
+/// sorted. Scans every version, within the budget.
 fn paths_of(
     state: &State,
     chunks: &BTreeSet<ChunkId>,
     most: usize,
-    patience: &mut Patience,
+    budget: &mut ScanBudget,
 ) -> (u64, Vec<Arc<[u8]>>) {
     if chunks.is_empty() {
         return (0, Vec::new());
     }
     let mut files = 0;
     let mut paths = Vec::new();
-    for id in state.versions_with(chunks, || patience.go_on()) {
+    for id in state.versions_with(chunks, || budget.try_step()) {
         files += 1;
         if paths.len() < most {
             paths.extend(state.path_of_version(id));
@@ -623,20 +634,20 @@ mod tests {
     fn suspect(node: u32) -> Command {
         Command::SetNodeHealth {
             node: NodeId(node),
-            health: Health::Suspect,
-            from: Health::Alive,
+            health: NodeLiveness::Suspect,
+            from: NodeLiveness::Alive,
         }
     }
 
     #[test]
-    fn without_time_to_look_only_what_is_known_is_told() {
+    fn exhausted_budget_yields_partial_preview() {
         let mut state = state();
         let look = |state: &State, time| {
             let node = state.node(NodeId(1)).cloned().expect("registered");
             outlook(
                 state,
                 node,
-                Verb::Remove { lose: false },
+                NodeChange::Remove { force: false },
                 &[],
                 0,
                 (time, time),
@@ -660,7 +671,7 @@ mod tests {
             ),
             (1, 0)
         );
-        assert_eq!(partial.obstacles, ["is in service: drain it first"]);
+        assert_eq!(partial.blockers, ["is in service: drain it first"]);
 
         apply(&mut state, vec![suspect(2), suspect(3)]);
         let full = look(&state, Duration::from_secs(3600));
@@ -668,26 +679,26 @@ mod tests {
         assert_eq!(
             full.lost_paths,
             [Arc::from(&b"/f\xfc"[..])],
-            "a path is the bytes that programs passed"
+            "paths are raw bytes"
         );
         assert!(
             full.warnings
                 .iter()
-                .any(|text| text.starts_with("1 chunks on it")),
+                .any(|text| text.starts_with("1 chunks on this node")),
             "{:?}",
             full.warnings
         );
-        let obstacles = look(&state, Duration::ZERO).obstacles;
+        let obstacles = look(&state, Duration::ZERO).blockers;
         assert!(
             obstacles
                 .iter()
-                .any(|text| text.contains("do not answer now (storage-2, storage-3)")),
+                .any(|text| text.contains("unresponsive nodes (storage-2, storage-3)")),
             "{obstacles:?}"
         );
     }
 
     #[test]
-    fn a_removed_node_whose_name_is_a_number_is_not_taken_for_another() {
+    fn numeric_name_of_removed_node_does_not_match_another_id() {
         let mut state = state();
         let register = Command::RegisterNode {
             uuid: Uuid([5; 16]),
@@ -719,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn the_search_for_files_ends_when_there_is_no_time() {
+    fn file_scan_stops_when_budget_is_exhausted() {
         let state = state();
         let chunks = BTreeSet::from([ChunkId([9; 32])]);
         assert_eq!(state.paths_of_chunks(&chunks, || true).len(), 1);
@@ -727,9 +738,9 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_warned_of_where_nodes_are_few() {
+    fn warns_about_writes_when_few_nodes_remain() {
         assert_eq!(write_warning(3, 2, 3), None);
-        assert!(write_warning(3, 2, 2).is_some_and(|text| text.contains("2 copies of 3")));
+        assert!(write_warning(3, 2, 2).is_some_and(|text| text.contains("2 of 3 replicas")));
         assert!(
             write_warning(3, 2, 1).is_some_and(|text| text.starts_with("1 other node is") && text.contains("refused"))
         );

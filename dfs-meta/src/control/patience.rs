@@ -1,44 +1,44 @@
-//! Bounds the time of scans over all chunks of a node or all files.
+//! Time limit for scans over all chunks of a node or over all files.
 //!
-//! A client gives up a call after ten seconds and repeats it, which would start the same scan again. So a scan ends
-//! early, and the answer says that its figures are minimums.
+//! A client times out after ten seconds and retries, which would restart the scan. A scan therefore
+//! stops early, and the response marks its counts as lower bounds.
 
 use std::time::{Duration, Instant};
 
-/// For the chunks of a node.
-pub(crate) const CHUNKS_TIME: Duration = Duration::from_secs(2);
-/// For the files that some chunks belong to.
-pub(crate) const FILES_TIME: Duration = Duration::from_secs(3);
+/// Budget for scanning the chunks of a node.
+pub(crate) const CHUNK_SCAN_BUDGET: Duration = Duration::from_secs(2);
+/// Budget for finding the files that contain given chunks.
+pub(crate) const FILE_SCAN_BUDGET: Duration = Duration::from_secs(3);
 
-/// Tells a scan how long to continue.
+/// The deadline of a scan.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct ScanBudget {
     end: Instant,
     steps: u64,
-    is_over: bool,
+    is_exhausted: bool,
 }
 
-impl Patience {
+impl ScanBudget {
     pub(crate) fn new(time: Duration) -> Self {
         Self {
             end: Instant::now() + time,
             steps: 0,
-            is_over: false,
+            is_exhausted: false,
         }
     }
 
-    /// Whether there is time to look at another record.
-    pub(crate) fn go_on(&mut self) -> bool {
-        // Reading the clock each time would take as long as the scan.
+    /// Returns whether there is time for another record.
+    pub(crate) fn try_step(&mut self) -> bool {
+        // Reading the clock for every record would double the scan time.
         if self.steps.is_multiple_of(1024) {
-            self.is_over = Instant::now() >= self.end;
+            self.is_exhausted = Instant::now() >= self.end;
         }
-        self.steps += u64::from(!self.is_over);
-        !self.is_over
+        self.steps += u64::from(!self.is_exhausted);
+        !self.is_exhausted
     }
 
-    /// Whether a scan was ended early.
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over
+    /// Returns whether the scan was cut short.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted
     }
 }

@@ -1,8 +1,10 @@
-//! Decides where new copies go. Pure: candidates and random bits come in with each call.
+//! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
+//! randomness.
 //!
-//! The policy is the derived order of [`Score`]: the candidate with the smallest score is chosen. [`Outstanding`]
-//! counts bytes that were placed on a node but are not in its report yet, so that a burst of small files is spread over
-//! all nodes instead of hitting the one that was emptiest at its last heartbeat.
+//! The policy is the derived order of [`PlacementScore`]; the lowest score wins. [`OutstandingBytes`] counts
+//! bytes that were placed on a node but are not in its heartbeat yet, so that a burst of small
+//! files is spread over all nodes instead of hitting the one that was emptiest at its last
+//! heartbeat.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,51 +15,54 @@ use dfs_common::{ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use dfs_proto::status::RpcError;
 use rand::Rng;
 
-/// Steps of the fill level. Nodes whose fill differs by less than a thousandth are equally good and take turns.
-const FILL_STEPS: u128 = 1000;
+/// Resolution of the utilization score. Nodes within a thousandth of each other take turns.
+const UTILIZATION_STEPS: u128 = 1000;
 
-/// A storage node as placement sees it.
+/// A storage node as input to placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Number of the node.
+    /// Node id.
     pub id: NodeId,
     /// Health and admin state combined.
     pub state: NodeState,
-    /// Whether it is being emptied: its copies can be read, but do not count towards the wanted number.
+    /// Whether it is being drained: its replicas can be read, but do not count towards the target
+    /// replication.
     pub leaving: bool,
     /// Failure domain.
     pub rack: String,
     /// Host part of its address.
     pub host: String,
-    /// Bytes it may hold.
+    /// Capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes it holds, according to its last report.
+    /// Used bytes according to its last heartbeat.
     pub used_bytes: u64,
     /// Bytes recently placed on it.
     pub outstanding_bytes: u64,
-    /// Streams it is serving, according to its last report.
+    /// Active streams according to its last heartbeat.
     pub active_streams: u32,
     /// Whether it could not be reached recently, or is flapping.
     pub recently_failed: bool,
 }
 
 impl Candidate {
-    /// What this node and `other` have in common that could fail: 1 for the same rack, plus 1 for the same machine.
+    /// Returns the number of failure domains shared with `other`: 1 for the same rack, plus 1 for
+    /// the same host.
     #[must_use]
-    pub fn nearness(&self, other: &Self) -> usize {
+    pub fn shared_domains(&self, other: &Self) -> usize {
         usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
     }
 
-    /// Whether its copies are lost, unless it returns.
+    /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         matches!(self.state, NodeState::Dead | NodeState::Decommissioned)
     }
 
-    /// Whether a copy of `bytes` fits and `reserve` stays free. Outstanding bytes do not count: they are an upper bound
-    /// that is far too high for small files, and the node itself refuses what does not fit.
+    /// Returns whether a replica of `bytes` fits with `reserve` bytes to spare. Outstanding bytes
+    /// are ignored: they greatly overestimate small files, and the node itself rejects what does
+    /// not fit.
     #[must_use]
-    pub fn has_room(&self, bytes: u64, reserve: u64) -> bool {
+    pub fn has_space(&self, bytes: u64, reserve: u64) -> bool {
         self.capacity_bytes
             .saturating_sub(self.used_bytes)
             .saturating_sub(reserve)
@@ -65,7 +70,7 @@ impl Candidate {
     }
 }
 
-/// Finds a candidate by number. `candidates` must be sorted by number.
+/// Finds a candidate by id. `candidates` must be sorted by id.
 #[must_use]
 pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
     candidates
@@ -74,29 +79,30 @@ pub fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
         .map(|at| &candidates[at])
 }
 
-/// How good a candidate is for the next copy; the smallest score wins. The order of the fields is the policy.
+/// Rank of a candidate for the next replica; the lowest score wins. The field order is the policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Score {
+pub struct PlacementScore {
     /// Whether it is on another host than the writer, if the writer's host is preferred.
     pub remote: bool,
-    /// How near it is to the other copies, by [`Candidate::nearness`].
-    pub nearness: usize,
-    /// Whether it can take the copy only later. Nearness comes first, so a copy waits for the node where it belongs.
-    pub later: bool,
+    /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
+    pub shared_domains: usize,
+    /// Whether the node is busy. Failure domains rank higher, so a replica waits for a busy node in
+    /// a better domain.
+    pub busy: bool,
     /// Whether it could not be reached recently, or is flapping.
     pub recently_failed: bool,
-    /// Fill level in steps, outstanding bytes included.
-    pub fill: u64,
+    /// Utilization in thousandths, including outstanding bytes.
+    pub utilization: u64,
     /// Outstanding bytes and streams, so that equally full nodes take turns.
     pub load: u64,
-    /// Random, to choose between candidates that are otherwise equal.
+    /// Random tie-breaker.
     pub tie: u32,
 }
 
-/// When a node can take another copy of a chunk.
+/// When a node can accept another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ready {
-    /// At once.
+pub enum Availability {
+    /// Immediately.
     Now,
     /// After a short wait.
     Soon,
@@ -106,30 +112,29 @@ pub enum Ready {
 
 /// Requirements for placements.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules<'a> {
-    /// Wanted copies.
+pub struct PlacementRules<'a> {
+    /// Target number of replicas.
     pub replication: usize,
-    /// Copies without which a write cannot succeed.
+    /// Minimum number of replicas for a write to succeed.
     pub write_quorum: usize,
-    /// Bytes of one copy.
+    /// Size of one replica in bytes.
     pub chunk_bytes: u64,
     /// Bytes that stay free on every node.
     pub reserve_bytes: u64,
     /// Nodes that have just failed for the caller, to be avoided if possible.
     pub avoid: &'a [NodeId],
-    /// Host to prefer for the first copy; empty for none.
+    /// Host to prefer for the first replica; empty for none.
     pub local_host: &'a str,
 }
 
-/// Chooses the nodes for `count` new chunks: as many for each as there should be copies, or fewer if not enough nodes
-/// are available, but at least the write quorum. Updates the outstanding bytes of the candidates.
+/// Chooses the nodes for `count` new chunks: the target number for each, or fewer if too few nodes
+/// are available, but at least the write quorum. Updates the candidates' outstanding bytes.
 ///
 /// # Errors
-/// [`ErrorCode::NotEnoughNodes`] if fewer nodes are alive than the write quorum; [`ErrorCode::NoSpace`] if enough are
-/// alive but too few of them have room.
+/// Fewer nodes than the write quorum are alive, or have free space.
 pub fn place<R: Rng>(
     candidates: &mut [Candidate],
-    rules: Rules<'_>,
+    rules: PlacementRules<'_>,
     count: usize,
     rng: &mut R,
 ) -> Result<Vec<Replicas>, RpcError> {
@@ -167,24 +172,24 @@ pub fn place<R: Rng>(
     Ok(placements)
 }
 
-/// Whether there is room for a new chunk.
+/// Checks that a new chunk could be placed.
 ///
 /// # Errors
 /// As [`place`].
-pub fn has_room(candidates: &[Candidate], rules: Rules<'_>) -> Result<(), RpcError> {
+pub fn has_space(candidates: &[Candidate], rules: PlacementRules<'_>) -> Result<(), RpcError> {
     eligible(candidates, rules).map(drop)
 }
 
-/// The best target for another copy of a chunk that `holders` have, and whether it is ready for it. `ready` can exclude
-/// candidates.
+/// Returns the best target for an additional replica of a chunk, with its availability. The
+/// callback can exclude candidates.
 pub fn target<'a, R: Rng>(
     candidates: &'a [Candidate],
     holders: &[NodeId],
     bytes: u64,
     reserve: u64,
-    ready: &dyn Fn(NodeId) -> Ready,
+    ready: &dyn Fn(NodeId) -> Availability,
     rng: &mut R,
-) -> Option<(&'a Candidate, Ready)> {
+) -> Option<(&'a Candidate, Availability)> {
     let (having, others): (Vec<&Candidate>, Vec<&Candidate>) =
         candidates.iter().partition(|c| holders.contains(&c.id));
     let living = || {
@@ -195,28 +200,28 @@ pub fn target<'a, R: Rng>(
     };
     others
         .into_iter()
-        .filter(|c| c.state == NodeState::Alive && c.has_room(bytes, reserve))
+        .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve))
         .map(|c| (c, ready(c.id)))
-        .filter(|(_, ready)| *ready != Ready::No)
-        .min_by_key(|(c, ready)| score(c, living(), *ready == Ready::Soon, "", rng.random()))
+        .filter(|(_, ready)| *ready != Availability::No)
+        .min_by_key(|(c, ready)| score(c, living(), *ready == Availability::Soon, "", rng.random()))
 }
 
-/// Scores `candidate`, given the other nodes that have or will have a copy.
+/// Scores `candidate`, given the other nodes that have or will have a replica.
 fn score<'a>(
     candidate: &Candidate,
     others: impl Iterator<Item = &'a Candidate>,
     later: bool,
     local: &str,
     tie: u32,
-) -> Score {
+) -> PlacementScore {
     let bytes = u128::from(candidate.used_bytes) + u128::from(candidate.outstanding_bytes);
-    let fill = bytes * FILL_STEPS / u128::from(candidate.capacity_bytes.max(1));
-    Score {
+    let fill = bytes * UTILIZATION_STEPS / u128::from(candidate.capacity_bytes.max(1));
+    PlacementScore {
         remote: !local.is_empty() && candidate.host != local,
-        nearness: others.map(|other| candidate.nearness(other)).sum(),
-        later,
+        shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
+        busy: later,
         recently_failed: candidate.recently_failed,
-        fill: u64::try_from(fill).unwrap_or(u64::MAX),
+        utilization: u64::try_from(fill).unwrap_or(u64::MAX),
         // A stream counts as 1 MiB of outstanding bytes.
         load: candidate
             .outstanding_bytes
@@ -225,9 +230,9 @@ fn score<'a>(
     }
 }
 
-fn eligible(candidates: &[Candidate], rules: Rules<'_>) -> Result<Vec<usize>, RpcError> {
+fn eligible(candidates: &[Candidate], rules: PlacementRules<'_>) -> Result<Vec<usize>, RpcError> {
     let live = |c: &Candidate| c.state == NodeState::Alive;
-    let fits = |c: &Candidate| c.has_room(rules.chunk_bytes, rules.reserve_bytes);
+    let fits = |c: &Candidate| c.has_space(rules.chunk_bytes, rules.reserve_bytes);
     let alive = candidates.iter().filter(|c| live(c)).count();
     if alive < rules.write_quorum {
         return Err(RpcError::new(
@@ -265,15 +270,15 @@ fn eligible(candidates: &[Candidate], rules: Rules<'_>) -> Result<Vec<usize>, Rp
     })
 }
 
-/// Bytes recently placed on nodes, which their reports do not show yet.
+/// Bytes recently placed on each node that its heartbeats do not reflect yet.
 #[derive(Debug, Default)]
-pub struct Outstanding {
-    /// For each node, added up over periods of one second.
+pub struct OutstandingBytes {
+    /// Per node, in buckets of one second.
     placed: BTreeMap<NodeId, VecDeque<(Instant, u64)>>,
 }
 
-impl Outstanding {
-    /// Notes `bytes` placed on `node`.
+impl OutstandingBytes {
+    /// Records `bytes` placed on `node`.
     pub fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
         let placed = self.placed.entry(node).or_default();
         match placed.back_mut() {
@@ -284,7 +289,7 @@ impl Outstanding {
         }
     }
 
-    /// Bytes placed on `node` within `window`.
+    /// Returns the bytes placed on `node` within `window`.
     pub fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
         let Some(placed) = self.placed.get_mut(&node) else {
             return 0;
@@ -325,8 +330,8 @@ mod tests {
         }
     }
 
-    fn rules() -> Rules<'static> {
-        Rules {
+    fn rules() -> PlacementRules<'static> {
+        PlacementRules {
             replication: 3,
             write_quorum: 2,
             chunk_bytes: CHUNK,
@@ -392,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn full_disks_are_no_space() {
+    fn full_nodes_yield_no_space() {
         let mut nodes: Vec<_> = (1..=3)
             .map(|i| Candidate {
                 used_bytes: (100 << 30) - CHUNK + 1,
@@ -417,7 +422,7 @@ mod tests {
         let avoid = [NodeId(1), NodeId(2)];
         let placements = place(
             &mut nodes,
-            Rules {
+            PlacementRules {
                 avoid: &avoid,
                 ..rules()
             },
@@ -433,7 +438,7 @@ mod tests {
         let avoid = [NodeId(1), NodeId(2), NodeId(3)];
         let placements = place(
             &mut nodes,
-            Rules {
+            PlacementRules {
                 avoid: &avoid,
                 ..rules()
             },
@@ -454,7 +459,7 @@ mod tests {
             .collect();
         let placements = place(
             &mut nodes,
-            Rules {
+            PlacementRules {
                 local_host: "h4",
                 ..rules()
             },
@@ -466,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repair_target_is_no_holder_and_prefers_a_new_rack() {
+    fn repair_target_has_no_replica_and_prefers_new_rack() {
         let nodes = vec![
             node(1, "a"),
             node(2, "b"),
@@ -476,25 +481,25 @@ mod tests {
                 ..node(4, "c")
             },
         ];
-        let best = |ready: &dyn Fn(NodeId) -> Ready| {
+        let best = |ready: &dyn Fn(NodeId) -> Availability| {
             let best = target(&nodes, &[NodeId(1), NodeId(2)], CHUNK, 0, ready, &mut rng());
             best.map(|(node, ready)| (node.id, ready))
                 .expect("a candidate")
         };
-        assert_eq!(best(&|_| Ready::Now), (NodeId(4), Ready::Now));
-        let fourth = |ready| move |node: NodeId| if node == NodeId(4) { ready } else { Ready::Now };
+        assert_eq!(best(&|_| Availability::Now), (NodeId(4), Availability::Now));
+        let fourth = |ready| move |node: NodeId| if node == NodeId(4) { ready } else { Availability::Now };
         assert_eq!(
-            best(&fourth(Ready::Soon)),
-            (NodeId(4), Ready::Soon),
+            best(&fourth(Availability::Soon)),
+            (NodeId(4), Availability::Soon),
             "it is worth the wait"
         );
-        assert_eq!(best(&fourth(Ready::No)), (NodeId(3), Ready::Now));
+        assert_eq!(best(&fourth(Availability::No)), (NodeId(3), Availability::Now));
     }
 
     #[test]
-    fn outstanding_bytes_fade() {
+    fn outstanding_bytes_expire() {
         let t0 = Instant::now();
-        let mut outstanding = Outstanding::default();
+        let mut outstanding = OutstandingBytes::default();
         outstanding.add(NodeId(1), 5, t0);
         outstanding.add(NodeId(1), 6, t0 + Duration::from_secs(5));
         let window = Duration::from_secs(10);
@@ -525,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_on_different_machines_if_there_are_enough() {
+    fn replicas_are_on_different_hosts_if_possible() {
         let mut nodes = [1, 2, 3, 4].map(|id| node(id, ""));
         nodes[1].host = nodes[0].host.clone();
         nodes[2].used_bytes = 90 << 30;
@@ -540,7 +545,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn copies_are_on_distinct_usable_nodes_in_as_many_racks_as_there_are(
+        fn replicas_are_on_distinct_usable_nodes_across_all_racks(
             nodes in (1..9u32).prop_flat_map(|n| (1..=n).map(any_node).collect::<Vec<_>>()),
             avoid in proptest::collection::vec((1..9u32).prop_map(NodeId), 0..4),
             count in 1..20usize,
@@ -548,9 +553,9 @@ mod tests {
         ) {
             let mut nodes = nodes;
             let before = nodes.clone();
-            let rules = Rules { avoid: &avoid, ..rules() };
+            let rules = PlacementRules { avoid: &avoid, ..rules() };
             let usable: Vec<_> =
-                before.iter().filter(|n| n.state == NodeState::Alive && n.has_room(CHUNK, 0)).collect();
+                before.iter().filter(|n| n.state == NodeState::Alive && n.has_space(CHUNK, 0)).collect();
             match place(&mut nodes, rules, count, &mut StdRng::seed_from_u64(seed)) {
                 Err(_) => prop_assert!(usable.len() < 2),
                 Ok(placements) => {

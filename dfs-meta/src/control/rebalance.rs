@@ -1,18 +1,17 @@
-//! The rebalance planner: decides which chunk moves from where to where, until all nodes are about equally full. Pure:
-//! the fill of the nodes and their chunks come in with each call. The module `spread` chooses the moves that put copies
-//! further apart.
+//! The rebalance planner: chooses replica moves until all nodes have about the same utilization.
+//! Pure. Moves that improve failure-domain spread are chosen by the placement audit.
 //!
 //! ```text
-//!   nodes in service, their recorded bytes, what is on its way
+//!   nodes in service, their recorded bytes, moves in progress
 //!     │ fullest above the mean, emptiest below it, one of them outside the tolerance
 //!     ▼
-//!   a chunk of the full node that fits ──► copied as by a repair ──► surplus copy ──► trimmed on the full node
+//!   a chunk on the full node ──► copied like a repair ──► excess replica ──► trimmed on the full node
 //! ```
 //!
-//! A move only makes a copy. The trimmer decides which copy is deleted, after the other nodes have confirmed theirs. So
-//! a rebalance that is interrupted at any moment leaves surplus copies at worst. Fill is measured by the record, not by
-//! the nodes' reports: the record changes with each move, and does not include copies that are only waiting to be
-//! deleted.
+//! A move only adds a replica. The trimmer deletes the old one after the other nodes have verified
+//! theirs, so an interrupted rebalance leaves excess replicas at worst. Utilization is taken from
+//! the metadata instead of heartbeats, because the metadata changes with each move and excludes
+//! pending deletes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,50 +19,52 @@ use dfs_common::{ChunkId, NodeId, node::NodeState};
 
 use super::placement::{self, Candidate};
 
-/// Largest distance from the mean fill, in thousandths of it.
+/// Tolerated deviation from the mean utilization, in thousandths of the mean.
 const TOLERANCE_PER_MILLE: u128 = 100;
-/// Most moves in progress, from the plan to the trim. Limits memory, and the data that is stored twice in the meantime.
+/// Maximum number of moves between planning and trimming. Bounds memory and temporarily duplicated
+/// data.
 const MOVES_MAX: usize = 256;
 
-/// A chunk that is being moved.
+/// A replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct ReplicaMove {
     /// Length of the chunk in bytes.
     pub length: u32,
-    /// The node whose copy is deleted at the end.
+    /// The node whose replica is deleted at the end.
     pub from: NodeId,
-    /// The node that gets a copy.
+    /// The node that receives a replica.
     pub to: NodeId,
 }
 
-/// How full a node is.
+/// Space usage of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fill {
-    /// Number of the node.
+pub struct NodeUsage {
+    /// Node id.
     pub node: NodeId,
-    /// Bytes of its recorded copies, as if all moves in progress were done.
+    /// Bytes of its recorded replicas, as if all moves in progress were complete.
     pub bytes: u64,
-    /// Bytes it may hold.
+    /// Capacity in bytes.
     pub capacity_bytes: u64,
 }
 
-/// Nodes in service and how full they are.
+/// Space usage of all nodes in service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fills {
-    nodes: Vec<Fill>,
+pub struct ClusterUsage {
+    nodes: Vec<NodeUsage>,
     bytes: u128,
     capacity: u128,
-    /// Difference in bytes that does not matter on the smallest node, because only whole chunks can be moved.
-    grain: u128,
+    /// The chunk size: the minimum tolerance on the smallest node, because only whole chunks can be
+    /// moved.
+    chunk_size: u128,
     /// Capacity of the smallest node.
     smallest: u128,
 }
 
-impl Fills {
-    /// `grain` is the length of a chunk.
+impl ClusterUsage {
+    /// Creates the summary, ignoring nodes without capacity. `grain` is the chunk size in bytes.
     #[must_use]
-    pub fn new(nodes: Vec<Fill>, grain: u32) -> Self {
-        let nodes: Vec<Fill> = nodes
+    pub fn new(nodes: Vec<NodeUsage>, chunk_size: u32) -> Self {
+        let nodes: Vec<NodeUsage> = nodes
             .into_iter()
             .filter(|node| node.capacity_bytes > 0)
             .collect();
@@ -81,45 +82,45 @@ impl Fills {
             nodes,
             bytes,
             capacity,
-            grain: grain.into(),
+            chunk_size: chunk_size.into(),
             smallest,
         }
     }
 
     /// The nodes.
     #[must_use]
-    pub fn nodes(&self) -> &[Fill] {
+    pub fn nodes(&self) -> &[NodeUsage] {
         &self.nodes
     }
 
-    /// Bytes that a node would hold at the mean fill.
-    fn share(&self, node: &Fill) -> u128 {
+    /// Returns the bytes that `node` would hold at the mean utilization.
+    fn share(&self, node: &NodeUsage) -> u128 {
         self.bytes * u128::from(node.capacity_bytes) / self.capacity.max(1)
     }
 
-    /// Bytes above (positive) or below the mean fill.
-    fn excess(&self, node: &Fill) -> i128 {
+    /// Returns the bytes above (positive) or below the mean utilization.
+    fn excess(&self, node: &NodeUsage) -> i128 {
         i128::from(node.bytes) - i128::try_from(self.share(node)).unwrap_or(i128::MAX)
     }
 
     /// Whether a node is within the tolerance.
     #[must_use]
-    pub fn is_even(&self, node: &Fill) -> bool {
+    pub fn is_balanced(&self, node: &NodeUsage) -> bool {
         // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by the same share of its
         // capacity.
         let allowed = (self.share(node) * TOLERANCE_PER_MILLE / 1000)
-            .max(self.grain * u128::from(node.capacity_bytes) / self.smallest);
+            .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest);
         self.excess(node).unsigned_abs() <= allowed
     }
 
     /// Whether all nodes are within the tolerance.
     #[must_use]
-    pub fn are_even(&self) -> bool {
-        self.nodes.iter().all(|node| self.is_even(node))
+    pub fn all_balanced(&self) -> bool {
+        self.nodes.iter().all(|node| self.is_balanced(node))
     }
 
     /// Excess in billionths of the capacity, so that nodes of different sizes can be compared.
-    fn level(&self, node: &Fill) -> i128 {
+    fn level(&self, node: &NodeUsage) -> i128 {
         self.excess(node).saturating_mul(1_000_000_000) / i128::from(node.capacity_bytes.max(1))
     }
 
@@ -135,42 +136,42 @@ impl Fills {
         nodes.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Nodes that may give away chunks, fullest first.
+    /// Returns the nodes above the mean, fullest first.
     #[must_use]
-    pub fn givers(&self) -> Vec<NodeId> {
-        let mut givers: Vec<&Fill> = self
+    pub fn sources(&self) -> Vec<NodeId> {
+        let mut sources: Vec<&NodeUsage> = self
             .nodes
             .iter()
             .filter(|node| self.excess(node) > 0)
             .collect();
-        givers.sort_by_key(|node| (std::cmp::Reverse(self.level(node)), node.node));
-        givers.into_iter().map(|node| node.node).collect()
+        sources.sort_by_key(|node| (std::cmp::Reverse(self.level(node)), node.node));
+        sources.into_iter().map(|node| node.node).collect()
     }
 
-    /// Nodes below the mean that may receive `length` bytes from `from`, emptiest first. One of the two nodes must be
-    /// outside the tolerance, and the move must reduce the sum of the squared excesses, each divided by the capacity.
-    /// That sum falls with each move, so the moves come to an end.
+    /// Returns the nodes below the mean that may receive `length` bytes from `from`, emptiest
+    /// first. One of the two nodes must be outside the tolerance, and the move must reduce the sum
+    /// over all nodes of excess² / capacity, which guarantees termination.
     #[must_use]
-    pub fn takers(&self, from: NodeId, length: u32) -> Vec<NodeId> {
-        let Some(giver) = self.find(from) else {
+    pub fn targets(&self, from: NodeId, length: u32) -> Vec<NodeId> {
+        let Some(source) = self.find(from) else {
             return Vec::new();
         };
         let length = i128::from(length);
-        let given = 2 * self.excess(giver) - length;
-        let takes = |node: &&Fill| {
+        let given = 2 * self.excess(source) - length;
+        let takes = |node: &&NodeUsage| {
             let taken = 2 * self.excess(node) + length;
             let lessens = given.saturating_mul(node.capacity_bytes.into())
-                > taken.saturating_mul(giver.capacity_bytes.into());
+                > taken.saturating_mul(source.capacity_bytes.into());
             let is_below = self.excess(node) < 0;
-            node.node != from && is_below && lessens && !(self.is_even(giver) && self.is_even(node))
+            node.node != from && is_below && lessens && !(self.is_balanced(source) && self.is_balanced(node))
         };
-        let mut takers: Vec<&Fill> = self.nodes.iter().filter(takes).collect();
-        takers.sort_by_key(|node| (self.level(node), node.node));
-        takers.into_iter().map(|node| node.node).collect()
+        let mut targets: Vec<&NodeUsage> = self.nodes.iter().filter(takes).collect();
+        targets.sort_by_key(|node| (self.level(node), node.node));
+        targets.into_iter().map(|node| node.node).collect()
     }
 
-    /// Counts a planned move as done.
-    pub fn shift(&mut self, moved: Move) {
+    /// Accounts for a planned move as if it were complete.
+    pub fn apply_move(&mut self, moved: ReplicaMove) {
         for node in &mut self.nodes {
             if node.node == moved.from {
                 node.bytes = node.bytes.saturating_sub(moved.length.into());
@@ -180,34 +181,34 @@ impl Fills {
         }
     }
 
-    fn find(&self, node: NodeId) -> Option<&Fill> {
+    fn find(&self, node: NodeId) -> Option<&NodeUsage> {
         self.nodes.iter().find(|fill| fill.node == node)
     }
 }
 
-/// The moves in progress, and the state of the search for more.
+/// Moves in progress, and the state of the scans for more.
 #[derive(Debug, Default)]
-pub struct Rebalancer {
-    moves: BTreeMap<ChunkId, Move>,
-    /// Unfinished searches through the chunks of a giver.
-    searches: BTreeMap<NodeId, SearchState>,
-    /// Givers without a chunk that can move anywhere, as of the latest change.
+pub struct RebalancePlanner {
+    moves: BTreeMap<ChunkId, ReplicaMove>,
+    /// Unfinished scans of source nodes.
+    scans: BTreeMap<NodeId, SourceScan>,
+    /// Source nodes that have had no movable chunk since the last change.
     exhausted: BTreeSet<NodeId>,
-    /// Number of moves begun or ended. Each of them may make other moves possible.
+    /// Number of moves started or ended. Each may enable other moves.
     changes: u64,
 }
 
-/// A search that takes several rounds.
+/// A scan that spans several rounds.
 #[derive(Clone, Copy, Debug)]
-struct SearchState {
-    /// The last chunk looked at.
+struct SourceScan {
+    /// The last chunk scanned.
     last: Option<ChunkId>,
-    /// Value of [`Rebalancer::changes`] when the search began.
+    /// Value of [`RebalancePlanner::changes`] when the scan began.
     since: u64,
 }
 
-impl Rebalancer {
-    /// Moves under way.
+impl RebalancePlanner {
+    /// Returns the number of moves in progress.
     #[must_use]
     pub fn active(&self) -> usize {
         self.moves.len()
@@ -215,81 +216,81 @@ impl Rebalancer {
 
     /// Whether another move may begin.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.moves.len() < MOVES_MAX
     }
 
     /// The move of a chunk, if it is being moved.
     #[must_use]
-    pub fn of(&self, chunk: ChunkId) -> Option<Move> {
+    pub fn of(&self, chunk: ChunkId) -> Option<ReplicaMove> {
         self.moves.get(&chunk).copied()
     }
 
     /// Adds a move.
-    pub fn begin(&mut self, chunk: ChunkId, moved: Move) {
+    pub fn begin(&mut self, chunk: ChunkId, moved: ReplicaMove) {
         self.moves.insert(chunk, moved);
-        self.look_again();
+        self.invalidate_scans();
     }
 
-    /// Something has changed, so chunks that could not move before may be able to now.
-    pub fn look_again(&mut self) {
+    /// Invalidates all scan results, because chunks that could not move before may be movable now.
+    pub fn invalidate_scans(&mut self) {
         self.changes += 1;
         self.exhausted.clear();
     }
 
-    /// Whether no chunk of `giver` can go anywhere.
+    /// Returns whether a complete scan of the node found no movable chunk.
     #[must_use]
-    pub fn is_exhausted(&self, giver: NodeId) -> bool {
-        self.exhausted.contains(&giver)
+    pub fn is_exhausted(&self, source: NodeId) -> bool {
+        self.exhausted.contains(&source)
     }
 
-    /// The chunk of `giver` after which the search continues; `None` for the beginning.
-    pub fn search(&mut self, giver: NodeId) -> Option<ChunkId> {
-        self.searches
-            .entry(giver)
-            .or_insert(SearchState {
+    /// Returns the chunk after which the node's scan resumes; `None` for the beginning.
+    pub fn resume_scan(&mut self, source: NodeId) -> Option<ChunkId> {
+        self.scans
+            .entry(source)
+            .or_insert(SourceScan {
                 last: None,
                 since: self.changes,
             })
             .last
     }
 
-    /// Interrupts the search. The next round continues it after `last`.
-    pub fn interrupt_search(&mut self, giver: NodeId, last: Option<ChunkId>) {
-        if let Some(search) = self.searches.get_mut(&giver) {
+    /// Suspends the node's scan after `last`.
+    pub fn suspend_scan(&mut self, source: NodeId, last: Option<ChunkId>) {
+        if let Some(search) = self.scans.get_mut(&source) {
             search.last = last;
         }
     }
 
-    /// The search has reached the last chunk of `giver`. If nothing has changed since it began, none of the chunks can
-    /// move.
-    pub fn end_search(&mut self, giver: NodeId) {
+    /// Ends the node's scan. If nothing changed while it ran, the node has no movable chunk.
+    pub fn end_scan(&mut self, source: NodeId) {
         if self
-            .searches
-            .remove(&giver)
+            .scans
+            .remove(&source)
             .is_some_and(|search| search.since == self.changes)
         {
-            self.exhausted.insert(giver);
+            self.exhausted.insert(source);
         }
     }
 
-    /// Forgets moves for which `goes_on` returns false. Returns those of them for which `is_done` returns true.
-    pub fn settle(
+    /// Removes the moves for which `goes_on` returns false, and returns those among them for which
+    /// `is_done` returns true.
+    pub fn remove_finished(
         &mut self,
-        goes_on: impl Fn(ChunkId, Move) -> bool,
-        is_done: impl Fn(ChunkId, Move) -> bool,
-    ) -> Vec<Move> {
-        let over: Vec<(ChunkId, Move)> = self
+        is_active: impl Fn(ChunkId, ReplicaMove) -> bool,
+        is_done: impl Fn(ChunkId, ReplicaMove) -> bool,
+    ) -> Vec<ReplicaMove> {
+        let over: Vec<(ChunkId, ReplicaMove)> = self
             .moves
             .iter()
             .map(|(chunk, moved)| (*chunk, *moved))
-            .filter(|(c, m)| !goes_on(*c, *m))
+            .filter(|(c, m)| !is_active(*c, *m))
             .collect();
         for (chunk, _) in &over {
             self.moves.remove(chunk);
         }
         if !over.is_empty() {
-            self.look_again();
+            self.invalidate_scans();
         }
         over.into_iter()
             .filter(|(chunk, moved)| is_done(*chunk, *moved))
@@ -297,17 +298,18 @@ impl Rebalancer {
             .collect()
     }
 
-    /// How full `nodes` will be when all moves in progress are done. `holds` tells whether a node already has a chunk.
+    /// Returns the usage of `nodes` after all moves in progress. `holds` returns whether a node has
+    /// a replica of a chunk.
     #[must_use]
-    pub fn fills(
+    pub fn projected_usage(
         &self,
-        nodes: impl Iterator<Item = Fill>,
-        grain: u32,
+        nodes: impl Iterator<Item = NodeUsage>,
+        chunk_size: u32,
         holds: impl Fn(NodeId, ChunkId) -> bool,
-    ) -> Fills {
-        let mut fills: Vec<Fill> = nodes.collect();
+    ) -> ClusterUsage {
+        let mut usage: Vec<NodeUsage> = nodes.collect();
         for (chunk, moved) in &self.moves {
-            for fill in &mut fills {
+            for fill in &mut usage {
                 let length = u64::from(moved.length);
                 if fill.node == moved.from && holds(moved.from, *chunk) {
                     fill.bytes = fill.bytes.saturating_sub(length);
@@ -317,31 +319,32 @@ impl Rebalancer {
                 }
             }
         }
-        Fills::new(fills, grain)
+        ClusterUsage::new(usage, chunk_size)
     }
 }
 
-/// Whether no holder of a chunk is in doubt: each is alive, or is dead and does not count.
+/// Returns whether every replica is on a node that is either alive or definitely gone.
 #[must_use]
-pub fn are_certain(holders: &[NodeId], candidates: &[Candidate]) -> bool {
+pub fn replica_states_known(holders: &[NodeId], candidates: &[Candidate]) -> bool {
     let mut holders = holders
         .iter()
         .filter_map(|id| placement::find(candidates, *id));
     holders.all(|holder| holder.state == NodeState::Alive || holder.is_gone())
 }
 
-/// Chooses the node that receives a chunk from `from`: the emptiest one that has no copy, has room, and is no nearer to
-/// the other copies than `from` is. `None` if there is none, or if a holder is in doubt.
+/// Chooses the target for the replica on `from`: the emptiest node that has no replica, has free
+/// space, and shares no more failure domains with the other replicas than `from`. Returns `None` if
+/// there is none, or if any replica is on a node that is neither alive nor gone.
 #[must_use]
 pub fn destination(
     holders: &[NodeId],
     length: u32,
     from: NodeId,
-    fills: &Fills,
+    usage: &ClusterUsage,
     candidates: &[Candidate],
     reserve: u64,
 ) -> Option<NodeId> {
-    if !are_certain(holders, candidates) {
+    if !replica_states_known(holders, candidates) {
         return None;
     }
     let sure = |id: NodeId| placement::find(candidates, id).filter(|c| c.state == NodeState::Alive);
@@ -350,20 +353,20 @@ pub fn destination(
         .filter(|id| **id != from)
         .filter_map(|id| sure(*id))
         .collect();
-    let giver = sure(from)?;
-    let crowd = |of: &Candidate| others.iter().map(|other| of.nearness(other)).sum::<usize>();
-    let fits = |taker: &&Candidate| {
-        !holders.contains(&taker.id)
-            && !taker.recently_failed
-            && taker.has_room(length.into(), reserve)
-            && crowd(taker) <= crowd(giver)
+    let source = sure(from)?;
+    let shared_domains = |of: &Candidate| others.iter().map(|other| of.shared_domains(other)).sum::<usize>();
+    let fits = |target: &&Candidate| {
+        !holders.contains(&target.id)
+            && !target.recently_failed
+            && target.has_space(length.into(), reserve)
+            && shared_domains(target) <= shared_domains(source)
     };
-    fills
-        .takers(from, length)
+    usage
+        .targets(from, length)
         .into_iter()
         .filter_map(sure)
         .find(fits)
-        .map(|taker| taker.id)
+        .map(|target| target.id)
 }
 
 #[cfg(test)]

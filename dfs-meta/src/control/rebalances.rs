@@ -9,36 +9,36 @@ use dfs_proto::status::RpcError;
 use super::{
     Handle,
     placement::Candidate,
-    rebalance::{Fill, Fills, Move, are_certain, destination},
-    repair::{Verdict, progress::Rate},
+    rebalance::{NodeUsage, ClusterUsage, ReplicaMove, replica_states_known, destination},
+    repair::{PlanOutcome, progress::Throughput},
     runner::{self, MISSING_CHUNKS_END},
     soft::Soft,
-    spread::{Count, Places},
+    spread::{MisplacedCount, Topology},
 };
 use crate::fsm::{Chunk, Command, Fact, Node, Rebalance, RebalanceChange, State};
 
-/// Most chunks looked at in one round to find some that can move to emptier nodes.
+/// Maximum number of chunks scanned per round for moves to emptier nodes.
 const WINDOW_CHUNKS: usize = 2048;
-/// Most chunks looked at in one round to find badly spread ones. This takes a few milliseconds, twice a second, so that
-/// a search through 100 million chunks takes two hours.
-const SURVEY_CHUNKS: usize = 8192;
+/// Maximum number of chunks audited per round. This takes a few milliseconds, twice a second, so
+/// that 100 million chunks take two hours.
+const AUDIT_CHUNKS: usize = 8192;
 
-/// Most chunks that are examined to find out whether missing copies can be made.
-const LACKING_SAMPLE: usize = 16;
+/// Number of under-replicated chunks that are sampled to detect whether repair can make progress.
+const REPAIR_SAMPLE: usize = 16;
 
-/// How evenly the nodes are filled.
+/// Space usage of the nodes, and the progress of the rebalance.
 #[derive(Clone, Debug, Default)]
-pub struct Balance {
+pub struct RebalanceStatus {
     /// The current rebalance, or the last one.
     pub rebalance: Rebalance,
     /// The nodes in service, and whether each is within the tolerance.
-    pub nodes: Vec<(Fill, bool)>,
+    pub nodes: Vec<(NodeUsage, bool)>,
     /// Chunks that are being moved.
     pub active: u64,
-    /// How fast the copies for these moves are made.
-    pub rate: Rate,
-    /// Chunks whose copies are closer together than they need to be; `None` until all chunks have been looked at.
-    pub badly_spread: Option<Count>,
+    /// Recent throughput of moves.
+    pub rate: Throughput,
+    /// Misplaced chunks; `None` until the first audit is complete.
+    pub misplaced: Option<MisplacedCount>,
 }
 
 /// Input of the search for moves.
@@ -60,29 +60,29 @@ impl Handle {
     /// Starts a rebalance (`Some(true)`), stops it (`Some(false)`), or leaves it as it is. Returns the current state.
     ///
     /// # Errors
-    /// The errors of [`crate::raft::Handle::read`] and [`crate::raft::Handle::propose`].
-    pub async fn rebalance(&self, run: Option<bool>) -> Result<Balance, RpcError> {
+    /// The errors of [`crate::raft::Handle::read_linearizable`] and [`crate::raft::Handle::propose`].
+    pub async fn rebalance(&self, run: Option<bool>) -> Result<RebalanceStatus, RpcError> {
         match run {
             Some(true) => self.change_rebalance(RebalanceChange::Start).await?,
             Some(false) => {
-                self.change_rebalance(end("an administrator ended it"))
+                self.change_rebalance(end("stopped by an administrator"))
                     .await?
             }
-            None => self.inner.raft.read(|_| ()).await?,
+            None => self.inner.raft.read_linearizable(|_| ()).await?,
         }
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let fills = fills(soft, state);
-                Balance {
+                RebalanceStatus {
                     rebalance: state.rebalance(),
                     nodes: fills
                         .nodes()
                         .iter()
-                        .map(|fill| (*fill, fills.is_even(fill)))
+                        .map(|fill| (*fill, fills.is_balanced(fill)))
                         .collect(),
                     active: soft.rebalancer.active() as u64,
                     rate: soft.planner.move_progress().rate(now),
-                    badly_spread: soft.survey.count(),
+                    misplaced: soft.survey.count(),
                 }
             })
         })
@@ -92,7 +92,7 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn badly_spread(&self) -> Result<Option<Count>, RpcError> {
+    pub fn badly_spread(&self) -> Result<Option<MisplacedCount>, RpcError> {
         self.lead(|soft, _| soft.survey.count())
     }
 
@@ -119,7 +119,7 @@ impl Handle {
         let window = self.settings().placement_valid;
         let now_ns = self.inner.raft.now_ns();
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let candidates = soft.candidates(state.nodes(), window, now);
                 let Rebalance {
                     running,
@@ -132,19 +132,19 @@ impl Handle {
                 {
                     return;
                 }
-                let places = Places::new(&candidates, &fills(soft, state), |node| {
+                let places = Topology::new(&candidates, &fills(soft, state), |node| {
                     self.can_take(state, node)
                 });
                 let mut last = None;
                 let mut looked = 0;
-                for (id, chunk) in state.chunks(soft.survey.last()).take(SURVEY_CHUNKS) {
-                    if can_spare_one(state, chunk) && places.better(&chunk.replicas).is_some() {
-                        soft.survey.note(id);
+                for (id, chunk) in state.chunks(soft.survey.last()).take(AUDIT_CHUNKS) {
+                    if can_spare_one(state, chunk) && places.improving_move(&chunk.replicas).is_some() {
+                        soft.survey.record_misplaced(id);
                     }
                     last = Some(id);
                     looked = looked + 1;
                 }
-                if looked < SURVEY_CHUNKS {
+                if looked < AUDIT_CHUNKS {
                     soft.survey.end(now_ns, now);
                 } else {
                     soft.survey.pause(last);
@@ -158,7 +158,7 @@ impl Handle {
     fn can_take(&self, state: &State, node: &Candidate) -> bool {
         let settings = self.settings();
         let spare = node.capacity_bytes / 1000 * settings.trash_spare;
-        node.has_room(
+        node.has_space(
             state.settings().chunk_size.into(),
             settings.reserve_bytes.max(spare),
         )
@@ -169,7 +169,7 @@ impl Handle {
     pub(super) fn plan_moves(&self) -> Result<Option<&'static str>, RpcError> {
         let window = self.settings().placement_valid;
         let round = self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let candidates = soft.candidates(state.nodes(), window, now);
                 self.settle_moves(soft, state);
                 // A move ends with the deletion of a surplus copy, and after a restore none is deleted.
@@ -194,7 +194,8 @@ impl Handle {
             Round::GoesOn => None,
             Round::Even => Some(""),
             Round::Stuck => Some(
-                "no chunk can move: its copies would be less spread out, or there is no room for it",
+                "no chunk can be moved: the targets are full, or would share a failure domain \
+                 with another replica",
             ),
         })
     }
@@ -210,7 +211,7 @@ impl Handle {
             .any(|c| matches!(c.state, NodeState::Suspect | NodeState::Maintenance));
         let is_spread = soft.survey.is_done();
         let mut fills = fills(soft, state);
-        if fills.are_even() && is_spread && soft.rebalancer.active() == 0 {
+        if fills.all_balanced() && is_spread && soft.rebalancer.active() == 0 {
             return if is_one_away {
                 Round::GoesOn
             } else {
@@ -223,11 +224,11 @@ impl Handle {
             return Round::GoesOn;
         }
         self.begin_spreading(soft, search, &mut fills);
-        if !fills.are_even() {
+        if !fills.all_balanced() {
             self.begin_moves(soft, search, &mut fills);
         }
         let is_stuck = fills
-            .givers()
+            .sources()
             .iter()
             .all(|giver| soft.rebalancer.is_exhausted(*giver));
         if !is_spread || !is_stuck || soft.rebalancer.active() > 0 {
@@ -242,7 +243,7 @@ impl Handle {
         let is_one_lacking = state.is_recounting() || self.is_one_waiting(soft, search);
         if is_one_away || is_one_avoided || is_one_lacking {
             // There may be room for these chunks later, so they are searched again.
-            soft.rebalancer.look_again();
+            soft.rebalancer.invalidate_scans();
             return Round::GoesOn;
         }
         Round::Stuck
@@ -262,7 +263,7 @@ impl Handle {
         let wanted = self.wanted(state);
         let lacking = state
             .under_replicated(Some(MISSING_CHUNKS_END))
-            .take(LACKING_SAMPLE);
+            .take(REPAIR_SAMPLE);
         lacking
             .filter_map(|(_, chunk)| runner::need(state, chunk))
             .any(|need| {
@@ -271,11 +272,11 @@ impl Handle {
                     .explain(&need, candidates, wanted, now, &mut rng);
                 matches!(
                     verdict,
-                    Verdict::Planned
-                        | Verdict::InWork
-                        | Verdict::Fresh
-                        | Verdict::Busy
-                        | Verdict::Throttled
+                    PlanOutcome::Planned
+                        | PlanOutcome::Running
+                        | PlanOutcome::Grace
+                        | PlanOutcome::Busy
+                        | PlanOutcome::Throttled
                 )
             })
     }
@@ -292,18 +293,18 @@ impl Handle {
                 .chunk(chunk)
                 .is_some_and(|c| c.replicas.contains(&node))
         };
-        let is_copied = |chunk: ChunkId, moved: Move| holds(chunk, moved.to);
+        let is_copied = |chunk: ChunkId, moved: ReplicaMove| holds(chunk, moved.to);
         let is_too_many = |chunk: ChunkId| {
             state
                 .chunk(chunk)
                 .is_some_and(|c| c.is_published() && c.counted() > state.settings().replication)
         };
-        let goes_on = |chunk: ChunkId, moved: Move| {
-            let is_copying = planner.job_of(chunk).is_some_and(|job| job.moving);
+        let goes_on = |chunk: ChunkId, moved: ReplicaMove| {
+            let is_copying = planner.job_of(chunk).is_some_and(|job| job.is_move);
             is_copying
                 || (is_copied(chunk, moved) && holds(chunk, moved.from) && is_too_many(chunk))
         };
-        let done = rebalancer.settle(goes_on, |chunk, moved| {
+        let done = rebalancer.remove_finished(goes_on, |chunk, moved| {
             is_copied(chunk, moved) && !holds(chunk, moved.from)
         });
         let now_ns = unix_now_ns();
@@ -319,10 +320,10 @@ impl Handle {
     }
 
     /// Moves chunks from full nodes to empty ones.
-    fn begin_moves(&self, soft: &mut Soft, search: Search<'_>, fills: &mut Fills) {
+    fn begin_moves(&self, soft: &mut Soft, search: Search<'_>, fills: &mut ClusterUsage) {
         let reserve = self.settings().reserve_bytes;
         let givers: Vec<NodeId> = fills
-            .givers()
+            .sources()
             .into_iter()
             .filter(|id| !soft.rebalancer.is_exhausted(*id))
             .collect();
@@ -330,12 +331,12 @@ impl Handle {
         // others.
         let window = (WINDOW_CHUNKS / givers.len().max(1)).max(1);
         for giver in givers {
-            let start = soft.rebalancer.search(giver);
+            let start = soft.rebalancer.resume_scan(giver);
             let mut last = start;
             let mut looked = 0;
             for id in search.state.chunks_on(giver, start).take(window) {
-                if !soft.rebalancer.has_room() || !soft.planner.can_move(fills.nodes().len()) {
-                    soft.rebalancer.interrupt_search(giver, last);
+                if !soft.rebalancer.has_capacity() || !soft.planner.can_move(fills.nodes().len()) {
+                    soft.rebalancer.suspend_scan(giver, last);
                     return;
                 }
                 last = Some(id);
@@ -357,7 +358,7 @@ impl Handle {
                         search,
                         fills,
                         id,
-                        Move {
+                        ReplicaMove {
                             length: chunk.length,
                             from: giver,
                             to,
@@ -365,32 +366,32 @@ impl Handle {
                     )
                 {
                     // It can move later, for example when the node has deleted an earlier copy of it.
-                    soft.rebalancer.look_again();
+                    soft.rebalancer.invalidate_scans();
                 }
             }
             if looked < window {
-                soft.rebalancer.end_search(giver);
+                soft.rebalancer.end_scan(giver);
             } else {
-                soft.rebalancer.interrupt_search(giver, last);
+                soft.rebalancer.suspend_scan(giver, last);
             }
         }
     }
 
     /// Moves chunks whose copies are closer together than they need to be.
-    fn begin_spreading(&self, soft: &mut Soft, search: Search<'_>, fills: &mut Fills) {
+    fn begin_spreading(&self, soft: &mut Soft, search: Search<'_>, fills: &mut ClusterUsage) {
         let Search {
             state, candidates, ..
         } = search;
         let can_take = |node: &Candidate| !node.recently_failed && self.can_take(state, node);
-        let mut places = Places::new(candidates, fills, can_take);
-        while soft.rebalancer.has_room() && soft.planner.can_move(fills.nodes().len()) {
+        let mut places = Topology::new(candidates, fills, can_take);
+        while soft.rebalancer.has_capacity() && soft.planner.can_move(fills.nodes().len()) {
             let Some(id) = soft.survey.take_found() else {
                 return;
             };
             let Some(chunk) = movable(soft, search, id) else {
                 continue;
             };
-            let Some((from, to)) = places.better(&chunk.replicas) else {
+            let Some((from, to)) = places.improving_move(&chunk.replicas) else {
                 continue;
             };
             if self.begin_move(
@@ -398,13 +399,13 @@ impl Handle {
                 search,
                 fills,
                 id,
-                Move {
+                ReplicaMove {
                     length: chunk.length,
                     from,
                     to,
                 },
             ) {
-                places = Places::new(candidates, fills, can_take);
+                places = Topology::new(candidates, fills, can_take);
             }
         }
     }
@@ -414,9 +415,9 @@ impl Handle {
         &self,
         soft: &mut Soft,
         search: Search<'_>,
-        fills: &mut Fills,
+        fills: &mut ClusterUsage,
         id: ChunkId,
-        moved: Move,
+        moved: ReplicaMove,
     ) -> bool {
         let Search {
             state,
@@ -434,7 +435,7 @@ impl Handle {
             planner.plan_move(&need, moved.to, candidates, self.wanted(state), now, rng);
         if is_planned {
             soft.rebalancer.begin(id, moved);
-            fills.shift(moved);
+            fills.apply_move(moved);
         }
         is_planned
     }
@@ -452,7 +453,7 @@ fn can_spare_one(state: &State, chunk: &Chunk) -> bool {
 fn movable<'a>(soft: &Soft, search: Search<'a>, id: ChunkId) -> Option<&'a Chunk> {
     let is_movable = |chunk: &&Chunk| {
         can_spare_one(search.state, chunk)
-            && are_certain(&chunk.replicas, search.candidates)
+            && replica_states_known(&chunk.replicas, search.candidates)
             && !soft.is_trimmed(id, &chunk.replicas)
     };
     search.state.chunk(id).filter(is_movable)
@@ -465,8 +466,8 @@ fn end(why: &str) -> RebalanceChange {
 }
 
 /// How full the nodes in service will be when all moves in progress are done.
-fn fills(soft: &Soft, state: &State) -> Fills {
-    let fill = |node: &Node| Fill {
+fn fills(soft: &Soft, state: &State) -> ClusterUsage {
+    let fill = |node: &Node| NodeUsage {
         node: node.id,
         bytes: node.chunk_bytes,
         capacity_bytes: soft
@@ -484,5 +485,5 @@ fn fills(soft: &Soft, state: &State) -> Fills {
             .is_some_and(|c| c.replicas.contains(&node))
     };
     soft.rebalancer
-        .fills(nodes, state.settings().chunk_size, holds)
+        .projected_usage(nodes, state.settings().chunk_size, holds)
 }

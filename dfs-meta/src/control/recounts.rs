@@ -14,7 +14,7 @@ impl Handle {
         loop {
             newest_event.mark_unchanged();
             let is_leader = leadership.borrow_and_update().is_leader;
-            if !is_leader || !self.inner.raft.peek(State::is_recounting) {
+            if !is_leader || !self.inner.raft.read_local(State::is_recounting) {
                 let changed = tokio::select! {
                     () = cancel.cancelled() => return,
                     changed = leadership.changed() => changed,
@@ -39,7 +39,7 @@ impl Handle {
             tracing::debug!(%error, "copies are not recounted now");
             // A leader that is overloaded refuses at once, and no event tells when it has time again.
             tokio::time::sleep(self.settings().tick).await;
-        } else if !self.inner.raft.peek(State::is_recounting) {
+        } else if !self.inner.raft.read_local(State::is_recounting) {
             // More chunks that need copies may be known now.
             self.inner.finished.notify_one();
         }

@@ -1,25 +1,26 @@
-//! The repair planner: decides which chunk is copied from where to where. Pure: clock, needs and candidates come in
-//! with each call.
+//! The repair planner: chooses the source and target of each new replica. Pure: the caller passes
+//! the time, the chunks and the candidates.
 //!
 //! ```text
-//!   need (from the replicated state, fewest copies first)
-//!     │ plan: source and target chosen, within the limits
+//!   under-replicated chunk (from the replicated state, fewest replicas first)
+//!     │ plan: choose source and target within the limits
 //!     ▼
-//!   queued ──► issued with a heartbeat answer of the source ──► result ──► forgotten; the state records the copy
-//!     │             │ no result within the lease                  │ failed
-//!     └─────────────┴────────────► forgotten, pause for ◄─────────┘
-//!                                  that chunk and node, the cause is kept
+//!   queued ──► issued in the source's heartbeat response ──► result ──► replica recorded, job removed
+//!     │             │ lease expired                            │ failed
+//!     └─────────────┴────────► job removed; backoff for ◄──────┘
+//!                              that chunk and node
 //! ```
 //!
-//! The planner keeps no list of work to do, only a limited set of jobs in progress. What needs repair is derived from
-//! the state again in every round, so nothing is lost if a job, its answer or the leader is lost.
+//! The planner keeps no backlog, only a bounded set of jobs in progress. The work is derived from
+//! the replicated state in every round, so losing a job, its result or the leader loses no work.
 //!
-//! A source gets more jobs than it works on at once, limited in bytes and number, so that it never has to wait for the
-//! next heartbeat. Each answer tells it how many to work on at once. Endangered chunks (one copy left) have their own
-//! queue and streams, and the throttle does not apply to them.
+//! A source is given more jobs than it runs concurrently, bounded in bytes and count, so that it
+//! never idles until the next heartbeat. Chunks with one replica left are *urgent*: they have their
+//! own queue and streams and bypass the throttle.
 //!
-//! If only busy nodes would keep the copies of a chunk in different failure domains, the chunk waits for one of them,
-//! as long as they go on taking copies and have room. An endangered chunk does not wait.
+//! If only busy nodes would keep a chunk's replicas in different failure domains, the chunk waits
+//! for one of them as long as they make progress and have free space. An urgent chunk does not
+//! wait.
 
 mod load;
 pub mod progress;
@@ -35,65 +36,65 @@ use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use rand::Rng;
 
 use self::{
-    load::Loads,
+    load::LoadTable,
     progress::{Progress, effort_of},
     redundancy::{Redundancy, can_send},
     throttle::Throttle,
 };
 use super::{
-    placement::{self, Candidate, Ready},
+    placement::{self, Candidate, Availability},
     settings::RepairSettings,
 };
 use crate::fsm::RepairLimits;
 
-/// Most pauses that are remembered. Beyond that, the one that ends first is forgotten.
-const PAUSES_MAX: usize = 16_384;
-/// Most chunks remembered with the time at which they were first seen to lack copies. Any other chunk counts as not
-/// fresh.
+/// Maximum number of backoff entries. Beyond that, the one that expires first is evicted.
+const BACKOFFS_MAX: usize = 16_384;
+/// Maximum number of chunks whose grace period is tracked. Further chunks get no grace period.
 const FIRST_SEEN_MAX: usize = 65_536;
-/// The streams and the bytes per second that repairs may use, divided by this number, are the share for moves of a
-/// rebalance.
+/// Rebalance moves get 1/N of the streams and bandwidth allowed for repair.
 const MOVE_DIVISOR: u32 = 4;
-/// Bytes per second for moves if repairs have no limit. Nobody waits for a move, so most of the network is left to
-/// programs.
+/// Bandwidth for moves if repair is unthrottled. Moves are not urgent, so most of the network is
+/// left to applications.
 const MOVE_BYTES_PER_S: u64 = 100 << 20;
-/// How often the lease of a job can double. At 35 KB/s, a chunk of the default size then still arrives in time.
+/// Maximum number of times that a job's lease is doubled. A chunk of the default size then still
+/// completes at 35 KB/s.
 const LEASE_DOUBLINGS_MAX: u32 = 2;
-/// A chunk waits for a busy node until that node has received nothing for the lease of a job, divided by this number. A
-/// node that takes jobs and completes none is thus passed over for most of the time that its jobs take to expire.
+/// A chunk waits for a busy target until that node has completed nothing for 1/N of a job's lease.
+/// A node that accepts jobs but completes none is therefore skipped for most of the time that they
+/// take to expire.
 const WAIT_DIVISOR: u32 = 3;
-/// No chunk waits for a busy node once a repair has lasted this long: copies come before their spread, and a rebalance
-/// can still move them.
+/// Chunks stop waiting for busy targets once a repair has run this long. Redundancy matters more
+/// than spread, which a rebalance can restore.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Longest error message of a failure that is kept, in characters.
+/// Maximum length of a stored error message, in characters.
 const CAUSE_MAX: usize = 200;
 
-/// A chunk that may lack copies, according to the state.
+/// A chunk that may be under-replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Need {
+pub struct RepairRequest {
     /// The chunk.
     pub chunk: ChunkId,
     /// Its length in bytes.
     pub length: u32,
     /// SHA-256 of its bytes.
     pub sha256: [u8; 32],
-    /// Recorded holders.
-    pub holders: Replicas,
+    /// Nodes with a recorded replica.
+    pub replicas: Replicas,
 }
 
 /// Requirements that apply to every chunk.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
-    /// Copies that each chunk should have.
+pub struct ReplicationPolicy {
+    /// Target number of replicas.
     pub replication: usize,
     /// Bytes that stay free on every target.
     pub reserve_bytes: u64,
 }
 
-/// One copy to make.
+/// A job that creates one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Job {
-    /// Number, unique across all leaders.
+pub struct RepairJob {
+    /// Job id, unique across leaders.
     pub id: u64,
     /// The chunk.
     pub chunk: ChunkId,
@@ -101,29 +102,29 @@ pub struct Job {
     pub length: u32,
     /// SHA-256 of its bytes.
     pub sha256: [u8; 32],
-    /// The node that sends its copy.
+    /// The node that sends its replica.
     pub source: NodeId,
     /// The node that receives it.
     pub target: NodeId,
-    /// Copies that counted when the job was planned.
-    pub copies: usize,
-    /// Only one live copy is left.
+    /// Number of replicas that counted when the job was planned.
+    pub replicas: usize,
+    /// Whether only one live replica is left.
     pub urgent: bool,
-    /// No copy is missing: a rebalance wants one more, so that another one can be deleted.
-    pub moving: bool,
-    /// Whether the source has received the job. Until then the job waits for its heartbeat.
+    /// Whether this is a rebalance move instead of a repair.
+    pub is_move: bool,
+    /// Whether the job was sent to the source. Until then it waits for the source's heartbeat.
     pub issued: bool,
     /// Whether its source has reported the copy as made, so that it is being recorded.
     pub made: bool,
     /// When it was planned or issued.
     since: Instant,
-    /// Time after that in which it must be done.
+    /// Time after `since` within which the job must complete.
     pub lease: Duration,
 }
 
 /// Why a job failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cause {
+pub struct FailureCause {
     /// Kind of the error.
     pub code: ErrorCode,
     /// Message of the node that reported it.
@@ -131,114 +132,114 @@ pub struct Cause {
 }
 
 #[derive(Clone, Debug)]
-struct Pause {
+struct Backoff {
     until: Instant,
     failures: u32,
     last: Instant,
-    /// Whether the node was the source when it failed last.
-    sent: bool,
-    cause: Cause,
+    /// Whether the node was the source of the last failed job.
+    was_source: bool,
+    cause: FailureCause,
 }
 
-/// A failure that still prevents a chunk from being copied from or to a node.
+/// A failure that delays copying a chunk from or to a node.
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub struct RepairFailure {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The node that sent or received.
+    /// The source or target node.
     pub node: NodeId,
-    /// Whether it sent.
-    pub sent: bool,
+    /// Whether the node was the source.
+    pub was_source: bool,
     /// Number of consecutive failures.
     pub failures: u32,
-    /// Time since the last one.
+    /// Time since the last failure.
     pub ago: Duration,
-    /// Time until the pair is tried again.
-    pub again_in: Duration,
-    /// Why the last one failed.
-    pub cause: Cause,
+    /// Remaining backoff.
+    pub retry_in: Duration,
+    /// Cause of the last failure.
+    pub cause: FailureCause,
 }
 
-/// Why a chunk is not being repaired at the moment.
+/// Result of planning a repair for one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PlanOutcome {
     /// A job was planned, or could be.
     Planned,
-    /// It has enough copies.
-    Enough,
-    /// A job for it is under way.
-    InWork,
-    /// It is new, and its last copy is usually still on its way.
-    Fresh,
-    /// No live node holds it.
+    /// The chunk has enough replicas.
+    Satisfied,
+    /// A job for the chunk is in progress.
+    Running,
+    /// The chunk is new, and its last replica is probably still being written.
+    Grace,
+    /// No live node has a replica.
     NoSource,
-    /// No live node without a copy has room.
+    /// No live node without a replica has free space.
     NoTarget,
-    /// Every possible target recently failed for it, or the one where its copy belongs.
-    Paused,
-    /// All its sources, or all its targets, have as many jobs as allowed, or the target where its copy belongs.
+    /// Every possible target, or the one in the best failure domain, is in backoff for this chunk.
+    Backoff,
+    /// All sources, all targets, or the target in the best failure domain are at their job limit.
     Busy,
-    /// The limit of bytes per second is used up.
+    /// The bandwidth limit is exhausted.
     Throttled,
 }
 
-/// Source and target that a copy could have now.
+/// Source and target chosen for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Route {
     source: NodeId,
     target: NodeId,
-    copies: usize,
+    replicas: usize,
     urgent: bool,
-    moving: bool,
+    is_move: bool,
 }
 
-/// Jobs in progress, and what was learned from failed ones.
+/// Jobs in progress, and backoffs from failed jobs.
 #[derive(Debug)]
-pub struct Planner {
+pub struct RepairPlanner {
     settings: RepairSettings,
     limits: RepairLimits,
-    /// Number of the last job.
+    /// Id of the last job.
     counter: u64,
-    jobs: BTreeMap<u64, Job>,
-    /// How many of the jobs are moves.
-    moving: usize,
+    jobs: BTreeMap<u64, RepairJob>,
+    /// Number of jobs that are moves.
+    moves: usize,
     by_chunk: HashMap<ChunkId, u64>,
-    loads: Loads,
+    loads: LoadTable,
     throttle: Throttle,
-    /// For moves, which get a share of the limit.
+    /// Throttle for moves, at a fraction of the repair limit.
     move_throttle: Throttle,
     move_progress: Progress,
     first_seen: HashMap<ChunkId, (Instant, Instant)>,
-    pauses: BTreeMap<(ChunkId, NodeId), Pause>,
-    /// When each node last had no room for a copy. Its reports add up the free space of its disks, so they may show
-    /// room for a chunk that fits on none of them.
+    backoffs: BTreeMap<(ChunkId, NodeId), Backoff>,
+    /// When each node last rejected a replica for lack of space. Heartbeats report the sum over all
+    /// volumes, so a node may appear to have space for a chunk that fits on none of them.
     no_space: BTreeMap<NodeId, Instant>,
     progress: Progress,
 }
 
-impl Planner {
-    /// A planner without any jobs. The first one gets the number after `last`.
+impl RepairPlanner {
+    /// Creates a planner without jobs. Job ids start after `last`.
     #[must_use]
     pub fn new(settings: RepairSettings, last: u64, now: Instant) -> Self {
         Self {
-            loads: Loads::new(settings.queue_jobs, settings.queue_bytes),
+            loads: LoadTable::new(settings.queue_jobs, settings.queue_bytes),
             settings,
             limits: RepairLimits::default(),
             counter: last,
             jobs: BTreeMap::new(),
-            moving: 0,
+            moves: 0,
             by_chunk: HashMap::new(),
             throttle: Throttle::new(now),
             move_throttle: Throttle::new(now),
             move_progress: Progress::default(),
             first_seen: HashMap::new(),
-            pauses: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
             no_space: BTreeMap::new(),
             progress: Progress::default(),
         }
     }
 
-    /// Sets the limits that are in force, and refills the throttles for the time that has passed.
+    /// Applies the current limits and refills the throttles.
     pub fn begin_round(&mut self, limits: RepairLimits, now: Instant) {
         self.limits = limits;
         self.throttle.refill(limits.bytes_per_s, now);
@@ -250,13 +251,13 @@ impl Planner {
         self.move_throttle.refill(share, now);
     }
 
-    /// Jobs under way.
+    /// Returns the number of jobs in progress.
     #[must_use]
     pub fn active(&self) -> usize {
         self.jobs.len()
     }
 
-    /// How fast copies are made.
+    /// Returns the throughput of repair jobs.
     #[must_use]
     pub fn progress(&self) -> &Progress {
         &self.progress
@@ -267,7 +268,7 @@ impl Planner {
     #[must_use]
     pub fn time_left(&self, chunks: u64, bytes: u64, now: Instant) -> Option<Duration> {
         let measured = self.progress.eta(chunks, bytes, now)?;
-        let planned = self.jobs.values().filter(|job| !job.moving);
+        let planned = self.jobs.values().filter(|job| !job.is_move);
         let (jobs, planned_bytes) = planned
             .clone()
             .fold((0, 0), |(n, sum), job| (n + 1, sum + u64::from(job.length)));
@@ -275,7 +276,7 @@ impl Planner {
         let rest_bytes = bytes.saturating_sub(planned_bytes);
         // Copies that wait for the throttle come at its rate, whatever was measured before it was set or while saved
         // tokens lasted. It does not hold up urgent ones.
-        if !self.throttle.is_used_up() || planned.clone().any(|job| job.urgent) {
+        if !self.throttle.is_empty() || planned.clone().any(|job| job.urgent) {
             return Some(measured);
         }
         let last = self.progress.last_took();
@@ -287,86 +288,87 @@ impl Planner {
         })
     }
 
-    /// How fast chunks are moved.
+    /// Returns the throughput of move jobs.
     #[must_use]
     pub fn move_progress(&self) -> &Progress {
         &self.move_progress
     }
 
-    /// Whether missing copies are being made.
+    /// Returns whether any job other than a move is in progress.
     #[must_use]
     pub fn is_repairing(&self) -> bool {
-        self.jobs.len() > self.moving
+        self.jobs.len() > self.moves
     }
 
-    /// Whether no copy was made for some seconds.
+    /// Returns whether no repair has completed for several seconds.
     #[must_use]
-    pub fn has_rested(&self, now: Instant) -> bool {
+    pub fn is_idle(&self, now: Instant) -> bool {
         self.progress.age(now).is_none()
     }
 
-    /// Whether repairs that are not urgent wait for the limit of bytes per second.
+    /// Returns whether non-urgent repairs are waiting for the bandwidth limit.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
-        self.throttle.is_used_up()
+        self.throttle.is_empty()
     }
 
-    /// Whether another move fits into the share of the limits that moves get.
+    /// Returns whether another move fits within the limits for moves, in a cluster of `nodes`
+    /// nodes.
     #[must_use]
     pub fn can_move(&self, nodes: usize) -> bool {
         let streams = usize::try_from(self.limits.streams_per_node)
             .unwrap_or(usize::MAX)
             .saturating_mul(nodes);
         let streams = streams.min(usize::try_from(self.limits.streams_total).unwrap_or(usize::MAX));
-        self.moving < (streams / MOVE_DIVISOR as usize).max(1)
-            && !self.move_throttle.is_used_up()
+        self.moves < (streams / MOVE_DIVISOR as usize).max(1)
+            && !self.move_throttle.is_empty()
             && self.has_capacity()
     }
 
-    /// The job with this number, if it is in progress.
+    /// Returns the job with this id, if it is in progress.
     #[must_use]
-    pub fn job(&self, id: u64) -> Option<&Job> {
+    pub fn job(&self, id: u64) -> Option<&RepairJob> {
         self.jobs.get(&id)
     }
 
-    /// Plans an additional copy on `target` for a chunk that lacks none. Returns `false` if no source can send it now,
-    /// or a pause prevents it.
+    /// Plans an additional replica on `target` for a fully replicated chunk. Returns `false` if no
+    /// source is available, or the target is busy or in backoff.
     pub fn plan_move<R: Rng>(
         &mut self,
-        need: &Need,
+        request: &RepairRequest,
         target: NodeId,
         candidates: &[Candidate],
-        wanted: Wanted,
+        policy: ReplicationPolicy,
         now: Instant,
         rng: &mut R,
     ) -> bool {
-        let redundancy = Redundancy::of(need, candidates, wanted);
+        let redundancy = Redundancy::of(request, candidates, policy);
         let is_free =
-            self.loads.can_receive(target, false) && !self.is_paused(need.chunk, target, now);
-        if self.is_in_work(need.chunk) || !is_free {
+            self.loads.can_receive(target, false) && !self.is_backed_off(request.chunk, target, now);
+        if self.has_job(request.chunk) || !is_free {
             return false;
         }
-        let Some(source) = self.source(need.chunk, &redundancy, rng) else {
+        let Some(source) = self.source(request.chunk, &redundancy, rng) else {
             return false;
         };
-        self.move_throttle.spend(need.length);
+        self.move_throttle.spend(request.length);
         self.insert(
-            need,
+            request,
             Route {
                 source,
                 target,
-                copies: redundancy.copies,
+                replicas: redundancy.replicas,
                 urgent: false,
-                moving: true,
+                is_move: true,
             },
             now,
         );
         true
     }
 
-    /// To be called when no chunk lacks a copy that could be made, so that the repair has ended. Returns, once, what
-    /// the repair has made.
-    pub fn end_of_repair(&mut self) -> Option<progress::Made> {
+    /// Ends the current repair and returns its summary, once. Call this when no repairable chunk is
+    /// under-replicated.
+    pub fn end_of_repair(&mut self) -> Option<progress::RepairSummary> {
         if self.is_repairing() {
             None
         } else {
@@ -374,21 +376,21 @@ impl Planner {
         }
     }
 
-    /// Whether another job fits.
+    /// Returns whether the total job limit allows another job.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
         self.jobs.len() < self.settings.total
     }
 
-    /// Whether a job for `chunk` is under way.
+    /// Returns whether a job for `chunk` is in progress.
     #[must_use]
-    pub fn is_in_work(&self, chunk: ChunkId) -> bool {
+    pub fn has_job(&self, chunk: ChunkId) -> bool {
         self.by_chunk.contains_key(&chunk)
     }
 
-    /// The job for `chunk` that is under way.
+    /// Returns the job in progress for `chunk`.
     #[must_use]
-    pub fn job_of(&self, chunk: ChunkId) -> Option<&Job> {
+    pub fn job_of(&self, chunk: ChunkId) -> Option<&RepairJob> {
         self.by_chunk.get(&chunk).and_then(|id| self.jobs.get(id))
     }
 
@@ -398,20 +400,21 @@ impl Planner {
         self.loads.has_jobs(source)
     }
 
-    /// How many jobs `source` may work on at once, for each kind: its share of the total.
+    /// Returns how many jobs of each priority a source may run concurrently: its share of the
+    /// total.
     #[must_use]
     pub fn streams(&self) -> u32 {
         let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
         (self.limits.streams_total / sources).clamp(1, self.limits.streams_per_node)
     }
 
-    /// Forgets jobs whose lease has ended, and jobs whose source or target is no longer alive, so that they are planned
-    /// again. Returns the jobs that timed out, for the log.
-    pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<Job> {
+    /// Removes jobs whose lease has expired or whose source or target is no longer alive, so that
+    /// they are planned again. Returns the jobs that timed out.
+    pub fn expire(&mut self, now: Instant, candidates: &[Candidate]) -> Vec<RepairJob> {
         let alive = |node: NodeId| {
             placement::find(candidates, node).is_some_and(|c| c.state == NodeState::Alive)
         };
-        let usable = |job: &Job| {
+        let usable = |job: &RepairJob| {
             alive(job.target)
                 && placement::find(candidates, job.source).is_some_and(|c| can_send(c.state))
         };
@@ -428,145 +431,145 @@ impl Planner {
             let Some(job) = self.remove(id) else { continue };
             if timed_out {
                 let message = format!("no result within {:?}", job.lease);
-                let cause = Cause {
+                let cause = FailureCause {
                     code: ErrorCode::TimedOut,
                     message,
                 };
                 self.loads.shrink(job.source, job.length);
-                self.loads.refused(job.target, now);
-                self.pause(job.chunk, job.target, &cause, now);
-                self.pause(job.chunk, job.source, &cause, now);
+                self.loads.record_target_failure(job.target, now);
+                self.back_off(job.chunk, job.target, &cause, now);
+                self.back_off(job.chunk, job.source, &cause, now);
                 late.push(job);
             }
         }
-        self.pauses
-            .retain(|_, pause| pause.until + self.settings.backoff_max > now);
-        let forget = self.settings.fresh * 12;
+        self.backoffs
+            .retain(|_, backoff| backoff.until + self.settings.backoff_max > now);
+        let forget = self.settings.grace * 12;
         self.first_seen
             .retain(|_, (_, last)| now.saturating_duration_since(*last) <= forget);
         late
     }
 
-    /// Looks at one chunk and plans a job for it if it needs one and the limits allow it.
-    pub fn consider<R: Rng>(
+    /// Plans a job for one chunk if it needs one and the limits allow it.
+    pub fn plan<R: Rng>(
         &mut self,
-        need: &Need,
+        request: &RepairRequest,
         candidates: &mut [Candidate],
-        wanted: Wanted,
+        policy: ReplicationPolicy,
         now: Instant,
         rng: &mut R,
-    ) -> Verdict {
-        match self.route(need, candidates, wanted, now, rng) {
+    ) -> PlanOutcome {
+        match self.route(request, candidates, policy, now, rng) {
             Ok(route) => {
                 if !route.urgent {
-                    self.throttle.spend(need.length);
+                    self.throttle.spend(request.length);
                 }
                 if let Ok(at) = candidates.binary_search_by_key(&route.target, |c| c.id) {
-                    candidates[at].outstanding_bytes += u64::from(need.length);
+                    candidates[at].outstanding_bytes += u64::from(request.length);
                 }
-                self.insert(need, route, now);
-                Verdict::Planned
+                self.insert(request, route, now);
+                PlanOutcome::Planned
             }
-            Err(Verdict::InWork) => {
-                self.hasten(need, candidates, wanted);
-                Verdict::InWork
+            Err(PlanOutcome::Running) => {
+                self.escalate(request, candidates, policy);
+                PlanOutcome::Running
             }
-            Err(Verdict::Fresh) => {
-                self.note_lacking(need.chunk, now, now);
-                Verdict::Fresh
+            Err(PlanOutcome::Grace) => {
+                self.record_under_replicated(request.chunk, now, now);
+                PlanOutcome::Grace
             }
             Err(verdict) => verdict,
         }
     }
 
-    /// Why a chunk is waiting. Plans nothing.
+    /// Returns what planning this chunk would yield, without creating a job.
     pub fn explain<R: Rng>(
         &self,
-        need: &Need,
+        request: &RepairRequest,
         candidates: &[Candidate],
-        wanted: Wanted,
+        policy: ReplicationPolicy,
         now: Instant,
         rng: &mut R,
-    ) -> Verdict {
-        self.route(need, candidates, wanted, now, rng)
+    ) -> PlanOutcome {
+        self.route(request, candidates, policy, now, rng)
             .err()
-            .unwrap_or(Verdict::Planned)
+            .unwrap_or(PlanOutcome::Planned)
     }
 
     /// The latest failure to copy `chunk`.
     #[must_use]
-    pub fn failure(&self, chunk: ChunkId, now: Instant) -> Option<Failure> {
+    pub fn failure(&self, chunk: ChunkId, now: Instant) -> Option<RepairFailure> {
         let of_chunk = self
-            .pauses
+            .backoffs
             .range((chunk, NodeId(0))..=(chunk, NodeId(u32::MAX)));
-        // A job that fails delays both of its nodes. The target tells more, because there are other sources.
+        // A failed job backs off both nodes. Prefer the target's entry, because there are other
+        // sources.
         of_chunk
-            .max_by_key(|(_, pause)| (pause.last, !pause.sent))
-            .map(|(key, pause)| failure(*key, pause, now))
+            .max_by_key(|(_, backoff)| (backoff.last, !backoff.was_source))
+            .map(|(key, backoff)| failure(*key, backoff, now))
     }
 
     /// The failures that delay repairs, latest first.
     #[must_use]
-    pub fn failures(&self, limit: usize, now: Instant) -> Vec<Failure> {
+    pub fn failures(&self, limit: usize, now: Instant) -> Vec<RepairFailure> {
         let mut all: Vec<_> = self
-            .pauses
+            .backoffs
             .iter()
-            .filter(|(_, pause)| pause.until > now)
+            .filter(|(_, backoff)| backoff.until > now)
             .collect();
-        all.sort_unstable_by_key(|(key, pause)| (std::cmp::Reverse(pause.last), **key));
+        all.sort_unstable_by_key(|(key, backoff)| (std::cmp::Reverse(backoff.last), **key));
         all.into_iter()
             .take(limit)
-            .map(|(key, pause)| failure(*key, pause, now))
+            .map(|(key, backoff)| failure(*key, backoff, now))
             .collect()
     }
 
-    /// Forgets the failures that delay the repair of `chunks`, or of all chunks if none is named. Failures for which
-    /// `keep` returns true stay, because a bad copy on that node is not deleted yet. Returns how many were forgotten.
-    pub fn forgive(
+    /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty, except those for
+    /// which `keep` returns true. Returns the number cleared.
+    pub fn clear_backoffs(
         &mut self,
         chunks: &[ChunkId],
         now: Instant,
         keep: impl Fn(ChunkId, NodeId) -> bool,
     ) -> usize {
-        let before = self.pauses.len();
-        let is_meant = |chunk: &ChunkId| chunks.is_empty() || chunks.contains(chunk);
-        self.pauses
-            .retain(|(chunk, node), _| !is_meant(chunk) || keep(*chunk, *node));
+        let before = self.backoffs.len();
+        let is_selected = |chunk: &ChunkId| chunks.is_empty() || chunks.contains(chunk);
+        self.backoffs
+            .retain(|(chunk, node), _| !is_selected(chunk) || keep(*chunk, *node));
         for chunk in chunks {
-            self.note_lacking(
+            self.record_under_replicated(
                 *chunk,
-                now.checked_sub(self.settings.fresh).unwrap_or(now),
+                now.checked_sub(self.settings.grace).unwrap_or(now),
                 now,
             );
         }
-        before - self.pauses.len()
+        before - self.backoffs.len()
     }
 
-    /// Notes that each of `chunks` has lost a copy, so that none of them counts as a new chunk whose last copy is on
-    /// its way.
-    pub fn lost(&mut self, chunks: &[ChunkId], now: Instant) {
-        let Some(long_ago) = now.checked_sub(self.settings.fresh) else {
+    /// Ends the grace period of `chunks`, because each has lost a replica.
+    pub fn end_grace(&mut self, chunks: &[ChunkId], now: Instant) {
+        let Some(long_ago) = now.checked_sub(self.settings.grace) else {
             return;
         };
         for chunk in chunks {
-            self.note_lacking(*chunk, long_ago, now);
+            self.record_under_replicated(*chunk, long_ago, now);
         }
     }
 
-    /// Issues the jobs that wait for `source`. Jobs for which `still_wanted` returns false are forgotten, because a
-    /// late report brought the copy.
+    /// Issues the jobs queued for `source`. Jobs for which the predicate returns false are dropped,
+    /// for example because the replica was reported in the meantime.
     pub fn issue(
         &mut self,
         source: NodeId,
         now: Instant,
-        still_wanted: impl Fn(&Job) -> bool,
-    ) -> Vec<Job> {
+        is_needed: impl Fn(&RepairJob) -> bool,
+    ) -> Vec<RepairJob> {
         let mut issued = Vec::new();
         for id in self.loads.take_waiting(source) {
             let Some(job) = self.jobs.get_mut(&id) else {
                 continue;
             };
-            if still_wanted(job) {
+            if is_needed(job) {
                 job.issued = true;
                 job.since = now;
                 issued.push(job.clone());
@@ -579,7 +582,7 @@ impl Planner {
     }
 
     /// `source` reports that it has made the copies of these jobs, and how many bytes of others have arrived. To be
-    /// called before [`Planner::finish`].
+    /// called before [`RepairPlanner::finish`].
     pub fn hear(
         &mut self,
         source: NodeId,
@@ -594,7 +597,7 @@ impl Planner {
             if let Some(job) = self
                 .jobs
                 .get_mut(&id)
-                .filter(|job| job.source == source && !job.moving)
+                .filter(|job| job.source == source && !job.is_move)
             {
                 job.made = true;
                 effort += effort_of(1, job.length.into());
@@ -603,7 +606,7 @@ impl Planner {
             }
         }
         // The source does not report bytes of moves separately.
-        let others = if self.moving == 0 {
+        let others = if self.moves == 0 {
             self.loads.sending(source).saturating_sub(bytes)
         } else {
             0
@@ -613,29 +616,29 @@ impl Planner {
     }
 
     /// Ends a job with its result. Returns `None` if the job is no longer known.
-    pub fn finish(&mut self, id: u64, failure: Option<&Cause>, now: Instant) -> Option<Job> {
+    pub fn finish(&mut self, id: u64, failure: Option<&FailureCause>, now: Instant) -> Option<RepairJob> {
         let job = self.remove(id)?;
         if let Some(cause) = failure {
-            // The source gives up a job when its lease ends, usually before that is noticed here.
+            // The source aborts a job when its lease expires, usually before the leader notices.
             if now.saturating_duration_since(job.since) >= job.lease {
                 self.loads.shrink(job.source, job.length);
             }
-            // These are faults of the copy that was to be sent.
+            // These errors concern the source replica, not the target.
             if !matches!(cause.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing) {
-                self.loads.refused(job.target, now);
+                self.loads.record_target_failure(job.target, now);
             }
             if cause.code == ErrorCode::NoSpace {
                 self.no_space.insert(job.target, now);
             }
-            self.pause(job.chunk, job.target, cause, now);
-            self.pause(job.chunk, job.source, cause, now);
-            if let Some(pause) = self.pauses.get_mut(&(job.chunk, job.source)) {
-                pause.sent = true;
+            self.back_off(job.chunk, job.target, cause, now);
+            self.back_off(job.chunk, job.source, cause, now);
+            if let Some(backoff) = self.backoffs.get_mut(&(job.chunk, job.source)) {
+                backoff.was_source = true;
             }
         } else {
             self.loads.grow(job.source, job.length);
             self.loads.received(job.target, now);
-            let progress = if job.moving {
+            let progress = if job.is_move {
                 &mut self.move_progress
             } else {
                 &mut self.progress
@@ -646,116 +649,116 @@ impl Planner {
                 now.saturating_duration_since(job.since),
                 now,
             );
-            self.pauses.remove(&(job.chunk, job.target));
+            self.backoffs.remove(&(job.chunk, job.target));
         }
         Some(job)
     }
 
-    /// `node` has a bad copy of `chunk`, so it gets no new one for a long time, or until the bad one is known to be
-    /// deleted.
-    pub fn distrust(&mut self, chunk: ChunkId, node: NodeId, reason: &str, now: Instant) {
-        self.pause(
+    /// Blocks `node` as a target for `chunk`, because it has a replica that is about to be deleted.
+    /// The block lasts for the maximum backoff or until [`RepairPlanner::unblock_target`].
+    pub fn block_target(&mut self, chunk: ChunkId, node: NodeId, reason: &str, now: Instant) {
+        self.back_off(
             chunk,
             node,
-            &Cause {
+            &FailureCause {
                 code: ErrorCode::Corrupt,
                 message: reason.to_owned(),
             },
             now,
         );
-        if let Some(pause) = self.pauses.get_mut(&(chunk, node)) {
-            pause.until = now + self.settings.backoff_max;
+        if let Some(backoff) = self.backoffs.get_mut(&(chunk, node)) {
+            backoff.until = now + self.settings.backoff_max;
         }
     }
 
-    /// The target that was just chosen for `chunk` must delete an earlier copy first. Forgets the job, and chooses
-    /// others until [`Planner::trust`] tells that the earlier copy is gone.
-    pub fn avoid_target(&mut self, chunk: ChunkId, now: Instant) {
+    /// Cancels the job just planned for `chunk` and blocks its target, which has a pending delete
+    /// for that chunk.
+    pub fn cancel_and_block_target(&mut self, chunk: ChunkId, now: Instant) {
         if let Some(job) = self
             .by_chunk
             .get(&chunk)
             .copied()
             .and_then(|id| self.remove(id))
         {
-            self.distrust(
+            self.block_target(
                 chunk,
                 job.target,
-                "an earlier copy there is still being deleted",
+                "an earlier replica on this node is still being deleted",
                 now,
             );
         }
     }
 
-    /// Nothing prevents `node` from getting a copy of `chunk` any more.
-    pub fn trust(&mut self, chunk: ChunkId, node: NodeId) {
-        self.pauses.remove(&(chunk, node));
+    /// Allows `node` as a target for `chunk` again.
+    pub fn unblock_target(&mut self, chunk: ChunkId, node: NodeId) {
+        self.backoffs.remove(&(chunk, node));
     }
 
-    /// The jobs under way.
-    pub fn jobs(&self) -> impl Iterator<Item = &Job> {
+    /// Returns the jobs in progress.
+    pub fn jobs(&self) -> impl Iterator<Item = &RepairJob> {
         self.jobs.values()
     }
 
-    /// Chooses source and target, or returns the reason why not.
+    /// Chooses source and target, or returns why the chunk must wait.
     fn route<R: Rng>(
         &self,
-        need: &Need,
+        request: &RepairRequest,
         candidates: &[Candidate],
-        wanted: Wanted,
+        policy: ReplicationPolicy,
         now: Instant,
         rng: &mut R,
-    ) -> Result<Route, Verdict> {
-        if self.is_in_work(need.chunk) {
-            return Err(Verdict::InWork);
+    ) -> Result<Route, PlanOutcome> {
+        if self.has_job(request.chunk) {
+            return Err(PlanOutcome::Running);
         }
-        let redundancy = Redundancy::of(need, candidates, wanted);
+        let redundancy = Redundancy::of(request, candidates, policy);
         if redundancy.sources.is_empty() {
-            return Err(Verdict::NoSource);
+            return Err(PlanOutcome::NoSource);
         }
-        if redundancy.is_enough(wanted) {
-            return Err(Verdict::Enough);
+        if redundancy.is_satisfied(policy) {
+            return Err(PlanOutcome::Satisfied);
         }
-        let Redundancy { copies, urgent, .. } = redundancy;
-        let nobody_lost = copies == need.holders.len() && copies == redundancy.sources.len();
-        if nobody_lost && self.is_fresh(need.chunk, now) {
-            return Err(Verdict::Fresh);
+        let Redundancy { replicas: copies, urgent, .. } = redundancy;
+        let none_lost = copies == request.replicas.len() && copies == redundancy.sources.len();
+        if none_lost && self.is_in_grace(request.chunk, now) {
+            return Err(PlanOutcome::Grace);
         }
-        if !urgent && self.throttle.is_used_up() {
-            return Err(Verdict::Throttled);
+        if !urgent && self.throttle.is_empty() {
+            return Err(PlanOutcome::Throttled);
         }
         if !urgent && !self.has_capacity() {
-            return Err(Verdict::Busy);
+            return Err(PlanOutcome::Busy);
         }
         let source = self
-            .source(need.chunk, &redundancy, rng)
-            .ok_or(Verdict::Busy)?;
-        let target = self.target(need, candidates, wanted, urgent, now, rng)?;
+            .source(request.chunk, &redundancy, rng)
+            .ok_or(PlanOutcome::Busy)?;
+        let target = self.target(request, candidates, policy, urgent, now, rng)?;
         Ok(Route {
             source,
             target,
-            copies,
+            replicas: copies,
             urgent,
-            moving: false,
+            is_move: false,
         })
     }
 
-    /// The best target, or why there is none now.
+    /// Chooses the best target, or returns why there is none.
     fn target<R: Rng>(
         &self,
-        need: &Need,
+        request: &RepairRequest,
         candidates: &[Candidate],
-        wanted: Wanted,
+        policy: ReplicationPolicy,
         urgent: bool,
         now: Instant,
         rng: &mut R,
-    ) -> Result<NodeId, Verdict> {
-        let bytes = u64::from(need.length);
-        let mut find = |ready: &dyn Fn(NodeId) -> Ready| {
+    ) -> Result<NodeId, PlanOutcome> {
+        let bytes = u64::from(request.length);
+        let mut find = |ready: &dyn Fn(NodeId) -> Availability| {
             let best = placement::target(
                 candidates,
-                &need.holders,
+                &request.replicas,
                 bytes,
-                wanted.reserve_bytes,
+                policy.reserve_bytes,
                 ready,
                 rng,
             );
@@ -763,33 +766,33 @@ impl Planner {
         };
         let is_free = |node: NodeId| self.loads.can_receive(node, urgent);
         let best = find(
-            &|node| match is_free(node) && !self.is_paused(need.chunk, node, now) {
-                true => Ready::Now,
-                false if !urgent && self.is_soon_ready(need, node, now) => Ready::Soon,
-                false => Ready::No,
+            &|node| match is_free(node) && !self.is_backed_off(request.chunk, node, now) {
+                true => Availability::Now,
+                false if !urgent && self.is_soon_ready(request, node, now) => Availability::Soon,
+                false => Availability::No,
             },
         );
-        let free = |node| if is_free(node) { Ready::Now } else { Ready::No };
+        let free = |node| if is_free(node) { Availability::Now } else { Availability::No };
         match best {
-            Some((target, Ready::Now)) => Ok(target),
-            Some((target, _)) if is_free(target) => Err(Verdict::Paused),
-            Some(_) => Err(Verdict::Busy),
-            None if find(&free).is_some() => Err(Verdict::Paused),
-            None if find(&|_| Ready::Now).is_some() => Err(Verdict::Busy),
-            None => Err(Verdict::NoTarget),
+            Some((target, Availability::Now)) => Ok(target),
+            Some((target, _)) if is_free(target) => Err(PlanOutcome::Backoff),
+            Some(_) => Err(PlanOutcome::Busy),
+            None if find(&free).is_some() => Err(PlanOutcome::Backoff),
+            None if find(&|_| Availability::Now).is_some() => Err(PlanOutcome::Busy),
+            None => Err(PlanOutcome::NoTarget),
         }
     }
 
-    /// Makes the job of a chunk urgent if the chunk has become endangered since the job was planned. The source is told
-    /// even if it already has the job, because the job may be waiting there behind many others.
-    fn hasten(&mut self, need: &Need, candidates: &[Candidate], wanted: Wanted) {
-        let Some(id) = self.by_chunk.get(&need.chunk) else {
+    /// Makes a chunk's job urgent if the chunk is now down to one replica. An issued job is issued
+    /// again, because it may be queued behind many others at the source.
+    fn escalate(&mut self, request: &RepairRequest, candidates: &[Candidate], policy: ReplicationPolicy) {
+        let Some(id) = self.by_chunk.get(&request.chunk) else {
             return;
         };
         let Some(job) = self.jobs.get_mut(id).filter(|job| !job.urgent) else {
             return;
         };
-        if Redundancy::of(need, candidates, wanted).urgent {
+        if Redundancy::of(request, candidates, policy).urgent {
             self.loads.remove(job);
             job.urgent = true;
             job.issued = false;
@@ -797,35 +800,35 @@ impl Planner {
         }
     }
 
-    fn insert(&mut self, need: &Need, route: Route, now: Instant) {
+    fn insert(&mut self, request: &RepairRequest, route: Route, now: Instant) {
         self.counter += 1;
         let id = self.counter;
-        let Need {
+        let RepairRequest {
             chunk,
             length,
             sha256,
             ..
-        } = *need;
+        } = *request;
         let Route {
             source,
             target,
-            copies,
+            replicas: copies,
             urgent,
-            moving,
+            is_move: moving,
         } = route;
         let issued = false;
         let made = false;
-        let lease = self.lease(need, target);
-        let job = Job {
+        let lease = self.lease(request, target);
+        let job = RepairJob {
             id,
             chunk,
             length,
             sha256,
             source,
             target,
-            copies,
+            replicas: copies,
             urgent,
-            moving,
+            is_move: moving,
             issued,
             made,
             since: now,
@@ -835,7 +838,7 @@ impl Planner {
         self.jobs.insert(id, job);
         self.by_chunk.insert(chunk, id);
         self.first_seen.remove(&chunk);
-        self.moving += usize::from(moving);
+        self.moves += usize::from(moving);
         let progress = if moving {
             &mut self.move_progress
         } else {
@@ -844,21 +847,21 @@ impl Planner {
         progress.begin(now);
     }
 
-    /// Time for a copy on `target`. It doubles with each attempt that was too slow, because the only way there may be a
-    /// bad link between two sites.
-    fn lease(&self, need: &Need, target: NodeId) -> Duration {
+    /// Returns the lease for a job to `target`. It doubles with each timeout, because the only
+    /// route may be a slow link between sites.
+    fn lease(&self, request: &RepairRequest, target: NodeId) -> Duration {
         let too_slow = self
-            .pauses
-            .get(&(need.chunk, target))
-            .filter(|pause| pause.cause.code == ErrorCode::TimedOut);
-        let doublings = too_slow.map_or(0, |pause| pause.failures.min(LEASE_DOUBLINGS_MAX));
-        self.settings.lease_of(need.length) * (1 << doublings)
+            .backoffs
+            .get(&(request.chunk, target))
+            .filter(|backoff| backoff.cause.code == ErrorCode::TimedOut);
+        let doublings = too_slow.map_or(0, |backoff| backoff.failures.min(LEASE_DOUBLINGS_MAX));
+        self.settings.lease_of(request.length) * (1 << doublings)
     }
 
-    fn remove(&mut self, id: u64) -> Option<Job> {
+    fn remove(&mut self, id: u64) -> Option<RepairJob> {
         let job = self.jobs.remove(&id)?;
         self.by_chunk.remove(&job.chunk);
-        self.moving -= usize::from(job.moving);
+        self.moves -= usize::from(job.is_move);
         self.loads.remove(&job);
         if !self.loads.has_jobs(job.source) {
             self.progress.forget(job.source);
@@ -866,9 +869,10 @@ impl Planner {
         Some(job)
     }
 
-    /// The source that failed least for this chunk, and of several the one with the least to send. The failures count
-    /// longer than their pauses, because the way from one source to the only target may be cut for good. When all
-    /// streams are in use, no further node becomes a source, except for urgent copies.
+    /// Chooses the source with the fewest failures for this chunk, then with the fewest queued
+    /// bytes. Failures count beyond their backoff, because the link from one source to the only
+    /// target may be down permanently. When all streams are in use, only urgent jobs may add a
+    /// source.
     fn source<R: Rng>(
         &self,
         chunk: ChunkId,
@@ -885,9 +889,9 @@ impl Planner {
             })
             .map(|c| {
                 let failures = self
-                    .pauses
+                    .backoffs
                     .get(&(chunk, c.id))
-                    .map_or(0, |pause| pause.failures);
+                    .map_or(0, |backoff| backoff.failures);
                 (
                     failures,
                     self.loads.sending(c.id),
@@ -899,14 +903,14 @@ impl Planner {
             .map(|(.., id)| id)
     }
 
-    fn is_fresh(&self, chunk: ChunkId, now: Instant) -> bool {
+    fn is_in_grace(&self, chunk: ChunkId, now: Instant) -> bool {
         match self.first_seen.get(&chunk) {
-            Some((first, _)) => now.saturating_duration_since(*first) < self.settings.fresh,
+            Some((first, _)) => now.saturating_duration_since(*first) < self.settings.grace,
             None => self.first_seen.len() < FIRST_SEEN_MAX,
         }
     }
 
-    fn note_lacking(&mut self, chunk: ChunkId, since: Instant, now: Instant) {
+    fn record_under_replicated(&mut self, chunk: ChunkId, since: Instant, now: Instant) {
         if self.first_seen.len() < FIRST_SEEN_MAX || self.first_seen.contains_key(&chunk) {
             let (first, last) = self.first_seen.entry(chunk).or_insert((since, now));
             *first = (*first).min(since);
@@ -914,70 +918,71 @@ impl Planner {
         }
     }
 
-    fn is_paused(&self, chunk: ChunkId, node: NodeId, now: Instant) -> bool {
-        self.pauses
+    fn is_backed_off(&self, chunk: ChunkId, node: NodeId, now: Instant) -> bool {
+        self.backoffs
             .get(&(chunk, node))
-            .is_some_and(|pause| pause.until > now)
+            .is_some_and(|backoff| backoff.until > now)
     }
 
-    /// Whether `node`, which cannot take a copy of this chunk now, will probably take one soon: it is receiving others,
-    /// has not lacked room lately, and has failed for this chunk at most once, a moment ago.
-    fn is_soon_ready(&self, need: &Need, node: NodeId, now: Instant) -> bool {
-        let patience = self.settings.lease_of(need.length) / WAIT_DIVISOR;
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < patience;
-        let pause = self
-            .pauses
-            .get(&(need.chunk, node))
-            .filter(|pause| pause.until > now);
+    /// Returns whether a busy or backed-off `node` will probably accept this chunk soon: it is
+    /// completing other jobs, has not run out of space recently, and has failed for this chunk at
+    /// most once, just now.
+    fn is_soon_ready(&self, request: &RepairRequest, node: NodeId, now: Instant) -> bool {
+        let wait_max = self.settings.lease_of(request.length) / WAIT_DIVISOR;
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < wait_max;
+        let backoff = self
+            .backoffs
+            .get(&(request.chunk, node))
+            .filter(|backoff| backoff.until > now);
         self.progress.lasts(now) < WAIT_MAX
             && !self.no_space.get(&node).copied().is_some_and(is_recent)
             && self.loads.receives_since(node).is_none_or(is_recent)
-            && pause.is_none_or(|pause| pause.failures == 1 && is_recent(pause.last))
+            && backoff.is_none_or(|backoff| backoff.failures == 1 && is_recent(backoff.last))
     }
 
-    fn pause(&mut self, chunk: ChunkId, node: NodeId, cause: &Cause, now: Instant) {
-        if self.pauses.len() >= PAUSES_MAX
+    fn back_off(&mut self, chunk: ChunkId, node: NodeId, cause: &FailureCause, now: Instant) {
+        if self.backoffs.len() >= BACKOFFS_MAX
             && let Some(key) = self
-                .pauses
+                .backoffs
                 .iter()
-                .min_by_key(|(_, pause)| pause.until)
+                .min_by_key(|(_, backoff)| backoff.until)
                 .map(|(key, _)| *key)
         {
-            self.pauses.remove(&key);
+            self.backoffs.remove(&key);
         }
-        let cause = Cause {
+        let cause = FailureCause {
             code: cause.code,
             message: cause.message.chars().take(CAUSE_MAX).collect(),
         };
-        let fresh = || Pause {
+        let fresh = || Backoff {
             until: now,
             failures: 0,
             last: now,
-            sent: false,
+            was_source: false,
             cause: cause.clone(),
         };
-        let pause = self.pauses.entry((chunk, node)).or_insert_with(fresh);
+        let backoff = self.backoffs.entry((chunk, node)).or_insert_with(fresh);
         let wait: Duration = self
             .settings
             .backoff
-            .saturating_mul(1 << pause.failures.min(16));
-        pause.failures += 1;
-        pause.until = now + wait.min(self.settings.backoff_max);
-        pause.last = now;
-        pause.sent = false;
-        pause.cause = cause;
+            .saturating_mul(1 << backoff.failures.min(16));
+        backoff.failures += 1;
+        backoff.until = now + wait.min(self.settings.backoff_max);
+        backoff.last = now;
+        backoff.was_source = false;
+        backoff.cause = cause;
     }
 }
 
-fn failure((chunk, node): (ChunkId, NodeId), pause: &Pause, now: Instant) -> Failure {
-    Failure {
+fn failure((chunk, node): (ChunkId, NodeId), backoff: &Backoff, now: Instant) -> RepairFailure {
+    RepairFailure {
         chunk,
         node,
-        sent: pause.sent,
-        failures: pause.failures,
-        ago: now.saturating_duration_since(pause.last),
-        again_in: pause.until.saturating_duration_since(now),
-        cause: pause.cause.clone(),
+        was_source: backoff.was_source,
+        failures: backoff.failures,
+        ago: now.saturating_duration_since(backoff.last),
+        retry_in: backoff.until.saturating_duration_since(now),
+        cause: backoff.cause.clone(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Status, queue and limits of repair, for the administrator.
+//! Repair statistics, queue listing and limits, for the administrator.
 
 use std::time::Duration;
 
@@ -7,93 +7,95 @@ use dfs_proto::status::RpcError;
 
 use super::{
     Handle,
-    repair::{Failure, Job, Need, Verdict, progress::Rate},
+    repair::{RepairFailure, RepairJob, RepairRequest, PlanOutcome, progress::Throughput},
     runner::{self, MISSING_CHUNKS_END},
 };
 use crate::fsm::{Command, Counters, Node, RepairLimits, State};
 
-/// Number of chunks, the most endangered ones, that are looked at to find out whether repair lacks space.
-const ROOM_SAMPLE: usize = 16;
+/// Number of chunks, those with the fewest replicas, that are sampled to detect whether repair is
+/// out of space.
+const SPACE_SAMPLE: usize = 16;
 
 /// The progress of repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Figures {
-    /// Planned copies, being made or waiting for their source.
+pub struct RepairStats {
+    /// Jobs that are running or queued for their source.
     pub active: u64,
-    /// Active copies of chunks that have only one live copy.
+    /// Active jobs for chunks with only one live replica.
     pub urgent: u64,
-    /// Bytes of the active ones.
+    /// Total size of the active jobs in bytes.
     pub active_bytes: u64,
-    /// Missing copies that can be made from a live one, including the active ones.
-    pub lacking: u64,
-    /// Bytes of the missing copies.
-    pub lacking_bytes: u64,
-    /// Copies made since this node leads, and their bytes.
-    pub made: (u64, u64),
-    /// Copies and bytes per second, over the last seconds.
-    pub rate: Rate,
-    /// No node has room for some of the missing copies.
-    pub no_room: bool,
-    /// Time until no chunk lacks a copy; `None` if there is no progress, or no room for some copies.
+    /// Missing replicas that can be copied from a live one, including those with an active job.
+    pub missing: u64,
+    /// Total size of the missing replicas in bytes.
+    pub missing_bytes: u64,
+    /// Replicas created under this leader, and their bytes.
+    pub completed: (u64, u64),
+    /// Recent throughput.
+    pub rate: Throughput,
+    /// Whether some missing replicas fit on no node.
+    pub out_of_space: bool,
+    /// Estimated time until no replica is missing; `None` if repair makes no progress or is out of
+    /// space.
     pub eta: Option<Duration>,
-    /// Chunks with more live copies than wanted.
+    /// Chunks with more live replicas than the target.
     pub over_replicated: u64,
-    /// Over-replicated chunks whose other copies are being confirmed.
+    /// Over-replicated chunks whose remaining replicas are being verified.
     pub trimming: u64,
 }
 
-/// Repair work of one node.
+/// Repair load of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeLoad {
-    /// Number of the node.
+pub struct NodeRepairLoad {
+    /// Node id.
     pub node: NodeId,
     /// Name of the node.
     pub name: String,
-    /// Copies it sends or will send, and their bytes.
+    /// Jobs with this node as the source, and their bytes.
     pub sending: (u64, u64),
-    /// Copies it receives or will receive, and their bytes.
+    /// Jobs with this node as the target, and their bytes.
     pub receiving: (u64, u64),
 }
 
-/// A chunk that lacks copies.
+/// The repair status of a chunk.
 #[derive(Clone, Debug)]
-pub struct Queued {
-    /// The chunk that lacks copies.
+pub struct ChunkRepairStatus {
+    /// The chunk.
     pub chunk: ChunkId,
     /// Its length in bytes.
     pub length: u32,
-    /// Live copies, including those on draining nodes.
+    /// Live replicas, including those on draining nodes.
     pub live: u32,
-    /// Copies wanted.
-    pub wanted: u32,
-    /// Recorded holders, whatever their state.
-    pub holders: Replicas,
-    /// Whether a copy of it is being made, and if not, why.
-    pub verdict: Verdict,
+    /// Target number of replicas.
+    pub target: u32,
+    /// Nodes with a recorded replica, in any state.
+    pub replicas: Replicas,
+    /// Whether a job is in progress, and if not, why.
+    pub outcome: PlanOutcome,
     /// Source and target of its current job.
     pub route: Option<(NodeId, NodeId)>,
-    /// The last failed attempt to copy it.
-    pub failure: Option<Failure>,
+    /// The last failed job.
+    pub failure: Option<RepairFailure>,
 }
 
 /// Limits to change; `None` leaves a limit unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LimitChange {
-    /// Streams of one node.
+    /// Concurrent streams per node.
     pub streams_per_node: Option<u32>,
-    /// Streams in all.
+    /// Concurrent streams in the cluster.
     pub streams_total: Option<u32>,
     /// Bytes per second; 0 means no limit.
     pub bytes_per_s: Option<u64>,
 }
 
-/// Outcome of [`Handle::repair_now`].
+/// Outcome of [`repair_now`].
 #[derive(Clone, Debug)]
-pub struct Begun {
-    /// Number of failures that were forgotten.
-    pub forgiven: usize,
+pub struct RepairNowResult {
+    /// Number of backoffs that were cleared.
+    pub backoffs_cleared: usize,
     /// The current state of the named chunks.
-    pub chunks: Vec<Queued>,
+    pub chunks: Vec<ChunkRepairStatus>,
 }
 
 impl Handle {
@@ -101,7 +103,7 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn repair_figures(&self, counters: &Counters) -> Result<Figures, RpcError> {
+    pub fn repair_figures(&self, counters: &Counters) -> Result<RepairStats, RpcError> {
         let made: Vec<_> = self.lead(|soft, _| {
             soft.planner
                 .jobs()
@@ -109,8 +111,8 @@ impl Handle {
                 .cloned()
                 .collect()
         })?;
-        let recorded = self.inner.raft.peek(|state| {
-            let is_recorded = |job: &&Job| {
+        let recorded = self.inner.raft.read_local(|state| {
+            let is_recorded = |job: &&RepairJob| {
                 state
                     .chunk(job.chunk)
                     .is_some_and(|c| c.replicas.contains(&job.target))
@@ -123,17 +125,17 @@ impl Handle {
         });
         let no_room = counters.lacking_copies > 0 && self.lacks_room()?;
         self.lead(|soft, now| {
-            let mut figures = Figures {
-                no_room,
-                lacking: counters.lacking_copies,
-                lacking_bytes: counters.lacking_bytes,
-                made: soft.planner.progress().made_in_all(),
+            let mut figures = RepairStats {
+                out_of_space: no_room,
+                missing: counters.lacking_copies,
+                missing_bytes: counters.lacking_bytes,
+                completed: soft.planner.progress().made_in_all(),
                 rate: soft.planner.progress().rate(now),
                 over_replicated: counters.over_replicated,
                 trimming: soft.trimmer.active() as u64,
-                ..Figures::default()
+                ..RepairStats::default()
             };
-            for job in soft.planner.jobs().filter(|job| !job.moving) {
+            for job in soft.planner.jobs().filter(|job| !job.is_move) {
                 figures.active += 1;
                 figures.urgent += u64::from(job.urgent);
                 figures.active_bytes += u64::from(job.length);
@@ -154,10 +156,10 @@ impl Handle {
 
     /// Whether a copy cannot be made because no node has room for it, although there are nodes without one.
     fn lacks_room(&self) -> Result<bool, RpcError> {
-        let (chunks, nodes): (Vec<ChunkId>, Vec<Node>) = self.inner.raft.peek(|state| {
+        let (chunks, nodes): (Vec<ChunkId>, Vec<Node>) = self.inner.raft.read_local(|state| {
             let chunks = state
                 .under_replicated(Some(MISSING_CHUNKS_END))
-                .take(ROOM_SAMPLE)
+                .take(SPACE_SAMPLE)
                 .map(|(_, chunk)| chunk);
             (
                 chunks.collect(),
@@ -175,9 +177,9 @@ impl Handle {
                 .filter(|node| soft.figures(node, now).capacity_bytes > 0);
             takers.map(|node| node.id).collect()
         })?;
-        let lacks_room = |queued: &Queued| match queued.verdict {
-            Verdict::NoTarget => takers.iter().any(|node| !queued.holders.contains(node)),
-            Verdict::Paused => queued
+        let lacks_room = |queued: &ChunkRepairStatus| match queued.outcome {
+            PlanOutcome::NoTarget => takers.iter().any(|node| !queued.replicas.contains(node)),
+            PlanOutcome::Backoff => queued
                 .failure
                 .as_ref()
                 .is_some_and(|failure| failure.cause.code == ErrorCode::NoSpace),
@@ -190,18 +192,18 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn repair_loads(&self, nodes: &[Node]) -> Result<Vec<NodeLoad>, RpcError> {
+    pub fn repair_loads(&self, nodes: &[Node]) -> Result<Vec<NodeRepairLoad>, RpcError> {
         self.lead(|soft, _| {
-            let mut loads: Vec<NodeLoad> = nodes
+            let mut loads: Vec<NodeRepairLoad> = nodes
                 .iter()
-                .map(|node| NodeLoad {
+                .map(|node| NodeRepairLoad {
                     node: node.id,
                     name: node.name.clone(),
                     sending: (0, 0),
                     receiving: (0, 0),
                 })
                 .collect();
-            let mut add = |node: NodeId, of: fn(&mut NodeLoad) -> &mut (u64, u64), length: u32| {
+            let mut add = |node: NodeId, of: fn(&mut NodeRepairLoad) -> &mut (u64, u64), length: u32| {
                 if let Ok(at) = loads.binary_search_by_key(&node, |load| load.node) {
                     let (jobs, bytes) = of(&mut loads[at]);
                     *jobs = *jobs + 1;
@@ -221,7 +223,7 @@ impl Handle {
     ///
     /// # Errors
     /// This node does not lead.
-    pub fn repair_failures(&self, limit: usize) -> Result<Vec<Failure>, RpcError> {
+    pub fn repair_failures(&self, limit: usize) -> Result<Vec<RepairFailure>, RpcError> {
         self.lead(|soft, now| soft.planner.failures(limit, now))
     }
 
@@ -229,16 +231,16 @@ impl Handle {
     /// the last page.
     ///
     /// # Errors
-    /// The errors of [`crate::raft::Handle::read`].
+    /// The errors of [`crate::raft::Handle::read_linearizable`].
     pub async fn repair_queue(
         &self,
         after: Option<(u32, ChunkId)>,
         limit: usize,
-    ) -> Result<(Vec<Queued>, bool), RpcError> {
+    ) -> Result<(Vec<ChunkRepairStatus>, bool), RpcError> {
         let mut chunks: Vec<ChunkId> = self
             .inner
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 state
                     .under_replicated(after)
                     .take(limit + 1)
@@ -254,29 +256,29 @@ impl Handle {
     /// The state of the named chunks, without those that are unknown.
     ///
     /// # Errors
-    /// The errors of [`crate::raft::Handle::read`].
-    pub async fn chunks(&self, chunks: &[ChunkId]) -> Result<Vec<Queued>, RpcError> {
-        self.inner.raft.read(|_| ()).await?;
+    /// The errors of [`crate::raft::Handle::read_linearizable`].
+    pub async fn chunks(&self, chunks: &[ChunkId]) -> Result<Vec<ChunkRepairStatus>, RpcError> {
+        self.inner.raft.read_linearizable(|_| ()).await?;
         self.queued(chunks)
     }
 
     /// Forgets the failures that delay the named chunks (all chunks if none is named), and plans repairs at once.
     ///
     /// # Errors
-    /// The errors of [`crate::raft::Handle::read`].
-    pub async fn repair_now(&self, chunks: &[ChunkId]) -> Result<Begun, RpcError> {
-        self.inner.raft.read(|_| ()).await?;
-        let forgiven = self.lead(|soft, now| {
+    /// The errors of [`crate::raft::Handle::read_linearizable`].
+    pub async fn repair_now(&self, chunks: &[ChunkId]) -> Result<RepairNowResult, RpcError> {
+        self.inner.raft.read_linearizable(|_| ()).await?;
+        let backoffs_cleared = self.lead(|soft, now| {
             let planner = &mut soft.planner;
             let trimmed = &soft.trimmed;
-            planner.forgive(chunks, now, |chunk, node| {
+            planner.clear_backoffs(chunks, now, |chunk, node| {
                 trimmed.contains_key(&(node, chunk))
             })
         })?;
         self.plan_these(chunks)?;
         self.plan_repairs()?;
-        Ok(Begun {
-            forgiven,
+        Ok(RepairNowResult {
+            backoffs_cleared,
             chunks: self.queued(chunks)?,
         })
     }
@@ -289,7 +291,7 @@ impl Handle {
         &self,
         change: LimitChange,
     ) -> Result<RepairLimits, RpcError> {
-        let limits = self.inner.raft.read(State::repair_limits).await?;
+        let limits = self.inner.raft.read_linearizable(State::repair_limits).await?;
         let new = RepairLimits {
             streams_per_node: change.streams_per_node.unwrap_or(limits.streams_per_node),
             streams_total: change.streams_total.unwrap_or(limits.streams_total),
@@ -306,7 +308,7 @@ impl Handle {
                 streams_per_node,
                 streams_total,
                 bytes_per_s,
-                "limits of repair were changed"
+                "repair limits changed"
             );
             self.setting_changed(
                 "repair-streams-per-node",
@@ -329,10 +331,10 @@ impl Handle {
         let nodes: Vec<Node> = self
             .inner
             .raft
-            .peek(|state| state.nodes().cloned().collect());
+            .read_local(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             let mut candidates = soft.candidates(&nodes, self.settings().placement_valid, now);
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let wanted = self.wanted(state);
                 soft.planner.begin_round(state.repair_limits(), now);
                 for chunk in chunks
@@ -348,28 +350,28 @@ impl Handle {
         })
     }
 
-    fn queued(&self, chunks: &[ChunkId]) -> Result<Vec<Queued>, RpcError> {
+    fn queued(&self, chunks: &[ChunkId]) -> Result<Vec<ChunkRepairStatus>, RpcError> {
         let nodes: Vec<Node> = self
             .inner
             .raft
-            .peek(|state| state.nodes().cloned().collect());
+            .read_local(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             let candidates = soft.candidates(&nodes, self.settings().placement_valid, now);
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let wanted = self.wanted(state);
                 let explain = |id: &ChunkId| {
                     let found = state.chunk(*id)?;
-                    let need: Need = runner::need(state, *id)?;
+                    let need: RepairRequest = runner::need(state, *id)?;
                     let verdict =
                         soft.planner
                             .explain(&need, &candidates, wanted, now, &mut soft.rng);
-                    Some(Queued {
+                    Some(ChunkRepairStatus {
                         chunk: *id,
                         length: found.length,
                         live: found.live(),
-                        wanted: state.settings().replication,
-                        holders: need.holders,
-                        verdict,
+                        target: state.settings().replication,
+                        replicas: need.replicas,
+                        outcome: verdict,
                         route: soft.planner.job_of(*id).map(|job| (job.source, job.target)),
                         failure: soft.planner.failure(*id, now),
                     })

@@ -1,20 +1,21 @@
-//! Changes the number of copies and the write quorum, for the administrator.
+//! Changes the replication factor and the write quorum.
 //!
-//! The state machine accepts everything that may ever make sense. What would harm this cluster now is refused here.
+//! The state machine accepts every consistent setting. This module rejects those that would harm
+//! the cluster in its current state.
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::status::RpcError;
 
-use super::{Handle, Settings, placement::Candidate};
+use super::{Handle, LeaderSettings, placement::Candidate};
 use crate::fsm::{self, Command, Counters, Figure, Node};
 
-/// What a change means, before or after it is made.
+/// The effects of a replication change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prospect {
-    /// Bytes of the copies to make, including those that were lacking before.
+pub struct ReplicationPreview {
+    /// Bytes of the replicas to create, including those that were already missing.
     pub copy_bytes: u64,
-    /// Bytes that the storage nodes in service can take without having to give up trash.
-    pub room_bytes: u64,
+    /// Bytes that the storage nodes in service can accept without evicting trash.
+    pub free_bytes: u64,
     /// Problems to expect.
     pub warnings: Vec<String>,
 }
@@ -24,14 +25,14 @@ impl Handle {
     ///
     /// # Errors
     /// `InvalidArgument`; `NotPermitted` if all writes would fail or the copies do not fit; the errors of
-    /// [`crate::raft::Handle::read`] and [`crate::raft::Handle::propose`].
+    /// [`crate::raft::Handle::read_linearizable`] and [`crate::raft::Handle::propose`].
     pub async fn change_replication(
         &self,
         replication: u32,
         write_quorum: u32,
         dry_run: bool,
-    ) -> Result<(fsm::Settings, Prospect), RpcError> {
-        let read = self.inner.raft.read(|state| {
+    ) -> Result<(fsm::Settings, ReplicationPreview), RpcError> {
+        let read = self.inner.raft.read_linearizable(|state| {
             (
                 state.settings(),
                 state.counters(),
@@ -50,9 +51,9 @@ impl Handle {
                 .find(|node| node.id == id)
                 .map_or(0, |node| node.chunk_bytes)
         };
-        let prospect = prospect(before, after, &counters, &candidates, held, self.settings())?;
+        let preview = preview(before, after, &counters, &candidates, held, self.settings())?;
         if dry_run || after == before {
-            return Ok((before, prospect));
+            return Ok((before, preview));
         }
         self.apply(Command::SetReplication {
             replication,
@@ -62,23 +63,23 @@ impl Handle {
         tracing::info!(
             replication,
             write_quorum,
-            "the number of copies or the write quorum was changed"
+            "replication factor or write quorum changed"
         );
         // Plan the copies now, not in the next round.
         self.inner.finished.notify_one();
-        Ok((after, prospect))
+        Ok((after, preview))
     }
 }
 
 /// `held` returns the bytes of all chunks on a node.
-fn prospect(
+fn preview(
     before: fsm::Settings,
     after: fsm::Settings,
     counters: &Counters,
     candidates: &[Candidate],
     held: impl Fn(NodeId) -> u64,
-    settings: &Settings,
-) -> Result<Prospect, RpcError> {
+    settings: &LeaderSettings,
+) -> Result<ReplicationPreview, RpcError> {
     let refused = |message| Err(RpcError::new(ErrorCode::NotPermitted, message));
     let fsm::Settings {
         replication,
@@ -102,51 +103,51 @@ fn prospect(
             .saturating_sub(c.used_bytes)
             .saturating_sub(spare)
     };
-    let room_bytes = in_service().map(room).fold(0, u64::saturating_add);
-    // Surplus copies may be there from an earlier number, so what counts is whether everything fits in the end. A node
-    // takes only one copy of each chunk.
+    let free_bytes = in_service().map(room).fold(0, u64::saturating_add);
+    // Excess replicas may remain from an earlier setting, so check whether the final state fits. A
+    // node holds at most one replica of each chunk.
     let one_copy = counters.published_bytes + counters.trash_bytes + counters.garbage_bytes;
     let takes = |c: &Candidate| room(c).saturating_add(held(c.id)).min(one_copy);
     let fits = in_service().map(takes).fold(0, u64::saturating_add);
     let needed = one_copy.saturating_mul(nodes.min(replication as usize) as u64);
     if replication > before.replication && needed > fits {
         return refused(format!(
-            "{replication} copies do not fit: they need {needed} bytes, and the storage nodes in service, which take one copy of \
-             each chunk, can hold {fits} of them"
+            "{replication} replicas do not fit: they need {needed} bytes, but the storage \
+             nodes in service can hold {fits} with one replica of each chunk per node"
         ));
     }
     let mut warnings = Vec::new();
     if replication as usize > nodes {
         warnings.push(format!(
-            "{are_there}: chunks lack copies until there are {replication}"
+            "{are_there}: chunks stay under-replicated until there are {replication}"
         ));
     }
     if write_quorum > 1 && write_quorum as usize == nodes {
         warnings.push(format!(
-            "all {nodes} storage nodes are needed for writes, which wait while one restarts"
+            "writes need all {nodes} storage nodes and will block while one restarts"
         ));
     }
     if replication == 1 {
         warnings.push(
-            "there is one copy of everything: a disk that fails takes parts of files with it"
+            "every chunk has a single replica: a disk failure loses data"
                 .to_owned(),
         );
     }
-    Ok(Prospect {
+    Ok(ReplicationPreview {
         copy_bytes: bytes_to_copy(replication, counters),
-        room_bytes,
+        free_bytes,
         warnings,
     })
 }
 
-/// What lacks until every chunk has so many copies.
-fn bytes_to_copy(copies: u32, counters: &Counters) -> u64 {
+/// Returns the bytes to copy until every chunk has this many replicas.
+fn bytes_to_copy(replicas: u32, counters: &Counters) -> u64 {
     let lacks = |(live, figure): (u64, &Figure)| {
-        u64::from(copies)
+        u64::from(replicas)
             .saturating_sub(live)
             .saturating_mul(figure.bytes)
     };
-    // Chunks without a live copy cannot be copied.
+    // Chunks without a live replica cannot be copied.
     let current = (0..)
         .zip(&counters.by_live)
         .skip(1)
@@ -154,7 +155,7 @@ fn bytes_to_copy(copies: u32, counters: &Counters) -> u64 {
         .fold(0, u64::saturating_add);
     let trash = counters
         .trash_bytes
-        .saturating_mul(copies.into())
+        .saturating_mul(replicas.into())
         .saturating_sub(counters.trash_copy_bytes);
     current.saturating_add(trash)
 }
@@ -186,7 +187,7 @@ mod tests {
         to: (u32, u32),
         (stored, held): (u64, u64),
         nodes: &[Candidate],
-    ) -> Result<Prospect, ErrorCode> {
+    ) -> Result<ReplicationPreview, ErrorCode> {
         let settings = |(replication, write_quorum)| fsm::Settings {
             replication,
             write_quorum,
@@ -196,15 +197,15 @@ mod tests {
             published_bytes: stored,
             ..Default::default()
         };
-        let prospect = prospect(
+        let preview = preview(
             settings(from),
             settings(to),
             &counters,
             nodes,
             |_| held,
-            &Settings::default(),
+            &LeaderSettings::default(),
         );
-        prospect.map_err(|error| error.code)
+        preview.map_err(|error| error.code)
     }
 
     fn change(
@@ -212,12 +213,12 @@ mod tests {
         to: (u32, u32),
         stored: u64,
         nodes: &[Candidate],
-    ) -> Result<Prospect, ErrorCode> {
+    ) -> Result<ReplicationPreview, ErrorCode> {
         change_with(from, to, (stored, 0), nodes)
     }
 
     #[test]
-    fn what_would_stop_all_writes_or_does_not_fit_is_refused() {
+    fn rejects_change_that_stops_writes_or_does_not_fit() {
         let all = nodes(3);
         assert_eq!(
             change((1, 1), (3, 2), 1, &all[..1]),
@@ -234,19 +235,19 @@ mod tests {
         );
         assert!(
             change_with((1, 1), (3, 2), (1800, 900), &all).is_ok(),
-            "the copies are still there"
+            "the replicas still exist"
         );
         let mut unequal = nodes(2);
         unequal[0].capacity_bytes = 10_000;
         assert_eq!(
             change((1, 1), (2, 1), 1000, &unequal),
             Err(ErrorCode::NotPermitted),
-            "each takes one copy"
+            "each node holds at most one replica"
         );
     }
 
     #[test]
-    fn what_lacks_is_to_be_copied() {
+    fn copy_estimate_includes_missing_replicas() {
         let mut counters = Counters {
             trash_bytes: 10,
             trash_copy_bytes: 20,
@@ -256,20 +257,20 @@ mod tests {
             counters.by_live[live].bytes = bytes;
         }
         assert_eq!(
-            [1, 2, 3].map(|copies| bytes_to_copy(copies, &counters)),
+            [1, 2, 3].map(|replicas| bytes_to_copy(replicas, &counters)),
             [0, 100, 217]
         );
     }
 
     #[test]
-    fn what_is_risky_comes_with_a_warning() {
+    fn risky_changes_produce_warnings() {
         let warnings = |to, nodes: &[Candidate]| {
-            change((2, 1), to, 0, nodes).map(|prospect| prospect.warnings.len())
+            change((2, 1), to, 0, nodes).map(|preview| preview.warnings.len())
         };
         let all = nodes(3);
         assert_eq!(warnings((3, 2), &all), Ok(0));
         assert_eq!(warnings((4, 2), &all), Ok(1), "too few nodes");
         assert_eq!(warnings((2, 2), &all[..2]), Ok(1), "no node may restart");
-        assert_eq!(warnings((1, 1), &all), Ok(1), "one copy");
+        assert_eq!(warnings((1, 1), &all), Ok(1), "a single replica");
     }
 }

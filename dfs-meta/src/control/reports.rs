@@ -5,39 +5,39 @@ use std::collections::BTreeSet;
 use dfs_common::{
     ChunkId, ErrorCode, NodeId,
     clock::unix_now_ns,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::status::RpcError;
 
 use super::{
     Handle,
-    repair::{Cause, Job},
+    repair::{FailureCause, RepairJob},
 };
 use crate::fsm::{Command, Fact, Receipt, Reply};
 
 /// Outcome of a repair job as its source reports it.
 #[derive(Clone, Debug)]
 pub struct RepairResult {
-    /// Number of the job.
+    /// Job id.
     pub job: u64,
     /// The chunk that was to be copied.
     pub chunk: ChunkId,
-    /// The node that was to get the copy.
+    /// The target node.
     pub target: NodeId,
     /// Why it failed; `None` if it succeeded.
-    pub failure: Option<Cause>,
+    pub failure: Option<FailureCause>,
 }
 
-/// A copy that a reader could not use.
+/// A replica that a reader could not use.
 #[derive(Clone, Debug)]
-pub struct BadCopy {
+pub struct BadReplicaReport {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The node that holds the copy.
+    /// The node that holds the replica.
     pub node: NodeId,
     /// The reader's description of the problem.
     pub reason: String,
-    /// Whether the copy is not there at all.
+    /// Whether the replica was missing instead of corrupt.
     pub missing: bool,
 }
 
@@ -55,7 +55,7 @@ impl Handle {
             .map(|r| ((r.chunk, r.replicas.clone()), (r.chunk, r.file)))
             .unzip();
         let reply = self.apply(Command::CommitChunks { receipts }).await?;
-        crash::point(Point::ReceiptsApplied);
+        failpoint::hit(Failpoint::ReplicaAcksApplied);
         let Reply::Chunks { skipped } = reply else {
             return Ok(());
         };
@@ -68,7 +68,7 @@ impl Handle {
             {
                 replicas
                     .iter()
-                    .for_each(|node| soft.unknown.note(*node, *chunk, *file, now));
+                    .for_each(|node| soft.unknown.insert(*node, *chunk, *file, now));
             }
         })
     }
@@ -101,9 +101,9 @@ impl Handle {
             self.lead(|soft, _| {
                 replicas
                     .iter()
-                    .for_each(|(chunk, target)| soft.lost.is_back(*target, *chunk))
+                    .for_each(|(chunk, target)| soft.lost.remove(*target, *chunk))
             })?;
-            crash::point(Point::RepairHeard);
+            failpoint::hit(Failpoint::RepairReported);
             self.apply(Command::ReplicasAdded { replicas }).await?;
             let now_ns = unix_now_ns();
             for (live, bytes) in before {
@@ -137,15 +137,15 @@ impl Handle {
         replicas: &[(ChunkId, NodeId)],
     ) -> Result<Vec<(u32, u64)>, RpcError> {
         let (moved, urgent) = self.lead(|soft, _| {
-            let of = |is_one: fn(&Job) -> bool| -> BTreeSet<ChunkId> {
+            let of = |is_one: fn(&RepairJob) -> bool| -> BTreeSet<ChunkId> {
                 let of_these = results
                     .iter()
                     .filter(|result| soft.planner.job(result.job).is_some_and(is_one));
                 of_these.map(|result| result.chunk).collect()
             };
-            (of(|job| job.moving), of(|job| job.urgent))
+            (of(|job| job.is_move), of(|job| job.urgent))
         })?;
-        Ok(self.inner.raft.peek(|state| {
+        Ok(self.inner.raft.read_local(|state| {
             // An urgent chunk has at most one copy that is certain to be readable, however many copies silent nodes
             // have.
             let left = |chunk: &ChunkId, live: u32| {
@@ -178,23 +178,23 @@ impl Handle {
         &self,
         source: NodeId,
         result: &RepairResult,
-        cause: &Cause,
+        cause: &FailureCause,
     ) -> Result<(), RpcError> {
         let RepairResult { chunk, target, .. } = *result;
-        let Cause { code, message } = cause;
+        let FailureCause { code, message } = cause;
         if *code == ErrorCode::ChunkMissing {
             let recorded = |c: &crate::fsm::Chunk| c.replicas.contains(&source);
             if self
                 .inner
                 .raft
-                .peek(|state| state.chunk(chunk).is_some_and(recorded))
+                .read_local(|state| state.chunk(chunk).is_some_and(recorded))
             {
-                self.lose(source, vec![chunk], "a repair found nothing to copy")
+                self.lose(source, vec![chunk], "a repair job found its source replica missing")
                     .await?;
             }
             return Ok(());
         }
-        tracing::info!(%chunk, %source, %target, %code, message, "repair failed, it is tried again");
+        tracing::info!(%chunk, %source, %target, %code, message, "repair job failed and will be retried");
         let reason = format!("{code}: {message}");
         self.record_event(Fact::RepairFailed {
             chunk,
@@ -222,9 +222,9 @@ impl Handle {
     /// record.
     ///
     /// # Errors
-    /// The errors of [`crate::raft::Handle::read`].
-    pub async fn bad_copy(&self, bad: BadCopy) -> Result<(), RpcError> {
-        let BadCopy {
+    /// The errors of [`crate::raft::Handle::read_linearizable`].
+    pub async fn bad_copy(&self, bad: BadReplicaReport) -> Result<(), RpcError> {
+        let BadReplicaReport {
             chunk,
             node,
             reason,
@@ -235,12 +235,12 @@ impl Handle {
         if self
             .inner
             .raft
-            .read(|state| state.chunk(chunk).is_some_and(is_recorded))
+            .read_linearizable(|state| state.chunk(chunk).is_some_and(is_recorded))
             .await?
         {
             let is_news = self.lead(|soft, now| soft.checks.report(node, chunk, &reason, now))?;
             if is_news {
-                tracing::info!(%chunk, %node, reason, missing, "a copy was reported as bad; its node is asked");
+                tracing::info!(%chunk, %node, reason, missing, "a client reported a bad replica; asking its node to verify it");
             }
         }
         Ok(())

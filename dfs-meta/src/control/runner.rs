@@ -7,8 +7,8 @@ use std::{
 
 use dfs_common::{
     ChunkId, FileId, NodeId, SessionId,
-    crash::{self, Point},
-    node::{Health, NodeState},
+    failpoint::{self, Failpoint},
+    node::{NodeLiveness, NodeState},
 };
 use dfs_proto::status::RpcError;
 use tokio::{sync::watch, time::MissedTickBehavior};
@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Handle,
-    garbage::{self, Due, Gate, Pinned},
+    garbage::{self, DueOrphan, GcPolicy, PinnedGarbage},
     heartbeat::may_trim,
     placement::Candidate,
-    repair::{self, Job, Need, Verdict, Wanted},
-    settings::Settings,
+    repair::{self, RepairJob, RepairRequest, PlanOutcome, ReplicationPolicy},
+    settings::LeaderSettings,
     soft::Soft,
 };
 use crate::{
@@ -103,7 +103,7 @@ impl Handle {
         if is_leader {
             // Create the soft state now, so that grace periods start now.
             if self.lead(|_, _| ()).is_ok() {
-                tracing::info!(term, "control loops start");
+                tracing::info!(term, "leader tasks started");
                 if let Some(me) = leader {
                     self.record_event(Fact::LeaderChanged {
                         raft_id: me.raft_id,
@@ -124,11 +124,11 @@ impl Handle {
         let nodes: Vec<Node> = self
             .inner
             .raft
-            .peek(|state| state.nodes().cloned().collect());
+            .read_local(|state| state.nodes().cloned().collect());
         self.lead(|soft, now| {
             soft.settle(&nodes, self.settings(), now);
             if !soft.losses.is_empty() {
-                soft.look_again(self.inner.raft.peek(State::oldest_pending_ns), now);
+                soft.look_again(self.inner.raft.read_local(State::oldest_pending_ns), now);
             }
         })?;
         // First, because the silence of a node counts again when its maintenance is over.
@@ -150,7 +150,7 @@ impl Handle {
 
     async fn expire_sessions(&self) -> Result<(), RpcError> {
         let expired: Vec<SessionId> = self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 soft.sessions.retain(|id| state.session(id).is_some());
                 if soft.locks.retain(|id| state.session(id).is_some()) {
                     self.inner.unlocked.of_any();
@@ -166,10 +166,10 @@ impl Handle {
             let who = self
                 .inner
                 .raft
-                .peek(|state| state.session(*session).map(|s| s.description.clone()));
-            tracing::info!(%session, client = who.unwrap_or_default(), "session was not renewed, it ends");
+                .read_local(|state| state.session(*session).map(|s| s.description.clone()));
+            tracing::info!(%session, client = who.unwrap_or_default(), "session expired");
         }
-        let left: Vec<_> = self.inner.raft.peek(|state| {
+        let left: Vec<_> = self.inner.raft.read_local(|state| {
             expired
                 .iter()
                 .flat_map(|id| state.held_by_session(*id))
@@ -199,10 +199,10 @@ impl Handle {
                 tracing::info!(chunk = %job.chunk, source = %job.source, target = %job.target, "repair job timed out");
             }
             soft.trimmer.expire(&candidates, now);
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 // The trimmed copies of an absent node would stay in the list forever. If it returns, its inventory records
                 // them again.
-                let is_here = |node| state.node(node).is_some_and(|node| node.health == Health::Alive);
+                let is_here = |node| state.node(node).is_some_and(|node| node.health == NodeLiveness::Alive);
                 soft.spare(|node, chunk, others| is_here(node) && may_trim(state, node, chunk, others), now);
             });
         })
@@ -213,7 +213,7 @@ impl Handle {
     pub(super) fn plan_repairs(&self) -> Result<(), RpcError> {
         let window = self.settings().placement_valid;
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 let mut candidates = soft.candidates(state.nodes(), window, now);
                 soft.planner.begin_round(state.repair_limits(), now);
                 let wanted = self.wanted(state);
@@ -253,14 +253,14 @@ impl Handle {
                 scan_under_replicated(soft, state, repair_window, &mut consider);
                 // Without a live node no copy can be made, and the figures show no missing copies. Nor do they show the
                 // copies that are made while too many nodes are suspect. That does not mean that the repair has ended.
-                let is_served = state.nodes().any(|node| node.health == Health::Alive);
+                let is_served = state.nodes().any(|node| node.health == NodeLiveness::Alive);
                 if state.counters().lacking_copies == 0
                     && is_served
                     && !state.is_recounting()
-                    && (!may_endanger(&suspects, state) || soft.planner.has_rested(now))
+                    && (!may_endanger(&suspects, state) || soft.planner.is_idle(now))
                     && let Some(made) = soft.planner.end_of_repair()
                 {
-                    let repair::progress::Made {
+                    let repair::progress::RepairSummary {
                         chunks,
                         bytes,
                         took,
@@ -269,7 +269,7 @@ impl Handle {
                         copies = chunks,
                         bytes,
                         ?took,
-                        "every chunk has all its copies again"
+                        "repair complete: all chunks are fully replicated"
                     );
                     let to_ns = self.inner.raft.now_ns();
                     let from_ns =
@@ -297,7 +297,7 @@ impl Handle {
         for _ in 0..BATCHES_MAX {
             // Wait until the storage nodes have reported their clocks.
             let Some(time) = self.time()? else { break };
-            let file_ids = self.inner.raft.peek(|state| {
+            let file_ids = self.inner.raft.read_local(|state| {
                 let retention_ns = state.trash_retention_ns();
                 let aged = state.aged(state.trash_by_age(), time.now_ns, retention_ns);
                 in_one_entry(state, garbage::expired(aged, retention_ns, time, batch))
@@ -307,28 +307,28 @@ impl Handle {
             }
             tracing::debug!(versions = file_ids.len(), "trash has expired");
             self.apply(Command::DropTrash { file_ids }).await?;
-            crash::point(Point::TrashDropped);
+            failpoint::hit(Failpoint::TrashDropped);
         }
         let mut lacking = self.space_lacking()?;
         for _ in 0..BATCHES_MAX {
             let (file_ids, bytes) = self
                 .inner
                 .raft
-                .peek(|state| oldest_trash(state, lacking, batch));
+                .read_local(|state| oldest_trash(state, lacking, batch));
             if file_ids.is_empty() {
                 break;
             }
             tracing::warn!(
                 versions = file_ids.len(),
                 bytes,
-                "space is short: deleting the oldest trash before its retention ends"
+                "space is low: evicting the oldest trash before its retention ends"
             );
             if let Reply::TrashDropped { versions, bytes } =
                 self.apply(Command::DropTrash { file_ids }).await?
             {
-                crash::point(Point::TrashDropped);
+                failpoint::hit(Failpoint::TrashDropped);
                 self.lead(|soft, now| soft.trash_given_up(versions, now))?;
-                let reason = "space was short".to_owned();
+                let reason = "space was low".to_owned();
                 self.record_event(Fact::TrashFreedEarly {
                     versions,
                     bytes,
@@ -345,7 +345,7 @@ impl Handle {
     async fn keep_time(&self) -> Result<(), RpcError> {
         let raft = &self.inner.raft;
         let is_due = raft.now_ns().saturating_sub(raft.applied_ns()) > LEAP_MIN_NS / 2;
-        if is_due && raft.peek(State::oldest_removal_ns).is_some() {
+        if is_due && raft.read_local(State::oldest_removal_ns).is_some() {
             self.apply(Command::RecordEvents { facts: Vec::new() })
                 .await?;
         }
@@ -354,7 +354,7 @@ impl Handle {
 
     /// The time by which the age of trash and garbage is judged: a leader whose clock is a day ahead must not treat
     /// everything as expired. `None` until most storage nodes have sent their clocks to a new leader.
-    fn time(&self) -> Result<Option<garbage::Time>, RpcError> {
+    fn time(&self) -> Result<Option<garbage::ClusterTime>, RpcError> {
         let raft = &self.inner.raft;
         // If the clock has just leapt, the state does not know it yet.
         let now_ns = raft
@@ -362,13 +362,13 @@ impl Handle {
             .min(raft.applied_ns().saturating_add(LEAP_MIN_NS));
         let ahead_ns = self.lead(|soft, now| {
             soft.watch_clock(raft.now_ns(), now);
-            raft.peek(|state| soft.ahead_ns(state.nodes(), now_ns, now))
+            raft.read_local(|state| soft.ahead_ns(state.nodes(), now_ns, now))
         })?;
-        Ok(ahead_ns.map(|ahead_ns| garbage::Time { now_ns, ahead_ns }))
+        Ok(ahead_ns.map(|ahead_ns| garbage::ClusterTime { now_ns, skew_ns: ahead_ns }))
     }
 
     fn is_restored(&self) -> bool {
-        self.inner.raft.peek(|state| state.restored().is_some())
+        self.inner.raft.read_local(|state| state.restored().is_some())
     }
 
     /// Bytes of copies that must still be removed from the trash so that enough nodes have room. Space that is already
@@ -378,7 +378,7 @@ impl Handle {
     fn space_lacking(&self) -> Result<u64, RpcError> {
         let settings = self.settings();
         self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 if state.counters().trash_versions == 0 {
                     return 0;
                 }
@@ -387,7 +387,7 @@ impl Handle {
                 let deletes = |id| {
                     state
                         .node(id)
-                        .is_some_and(|node| node.health != Health::Dead)
+                        .is_some_and(|node| node.health != NodeLiveness::Dead)
                 };
                 let doomed: u64 = state
                     .doomed_on()
@@ -412,8 +412,8 @@ impl Handle {
     }
 
     /// The requirements that repair has to meet for every chunk.
-    pub(super) fn wanted(&self, state: &State) -> Wanted {
-        Wanted {
+    pub(super) fn wanted(&self, state: &State) -> ReplicationPolicy {
+        ReplicationPolicy {
             replication: state.settings().replication as usize,
             reserve_bytes: self.settings().reserve_bytes,
         }
@@ -433,18 +433,18 @@ impl Handle {
             .now_ns()
             .saturating_sub(i64::try_from(grace.as_nanos()).unwrap_or(i64::MAX));
         self.lead(|soft, now| {
-            if now.saturating_duration_since(soft.since) < grace || !soft.trimmer.has_room() {
+            if now.saturating_duration_since(soft.since) < grace || !soft.trimmer.has_capacity() {
                 return;
             }
             let is_at_rest = |node: &&Node| {
-                node.since_ns <= rested_since && soft.disks.are_at_rest(node.id, grace, now)
+                node.since_ns <= rested_since && soft.disks.is_stable(node.id, grace, now)
             };
             let at_rest: HashSet<NodeId> = nodes
                 .iter()
                 .filter(is_at_rest)
                 .map(|node| node.id)
                 .collect();
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 if state.counters().over_replicated == 0 {
                     return;
                 }
@@ -459,10 +459,10 @@ impl Handle {
                         continue;
                     };
                     let is_busy =
-                        soft.planner.is_in_work(id) || soft.is_trimmed(id, &chunk.replicas);
+                        soft.planner.has_job(id) || soft.is_trimmed(id, &chunk.replicas);
                     if !is_busy && chunk.replicas.iter().all(|node| at_rest.contains(node)) {
                         let moved_from = soft.rebalancer.of(id).map(|moved| moved.from);
-                        soft.trimmer.consider(
+                        soft.trimmer.start(
                             id,
                             &chunk.replicas,
                             &candidates,
@@ -495,30 +495,30 @@ impl Handle {
             return Ok(0);
         };
         let file_ids = self.lead(|soft, now| {
-            self.inner.raft.peek(|state| {
+            self.inner.raft.read_local(|state| {
                 if state.garbage().next().is_none() {
-                    soft.pinned = Pinned::default();
+                    soft.pinned = PinnedGarbage::default();
                     return Vec::new();
                 }
                 // Writers are waiting for the space. A session reports what it has open when it renews, so waiting for
                 // one renewal is enough.
                 let is_short = shortage(soft, state, settings, settings.trash_spare, now) > 0;
-                let gate = Gate {
+                let gate = GcPolicy {
                     grace: if is_short {
                         settings.gc_grace.min(settings.renewal)
                     } else {
                         settings.gc_grace
                     },
                     led_for: now.saturating_duration_since(soft.steady_since),
-                    settle: settings.renewal * 2,
-                    all_pins_heard: soft
+                    warm_up: settings.renewal * 2,
+                    all_pins_known: soft
                         .sessions
-                        .all_heard(state.sessions().map(|session| session.id)),
-                    unheard: soft
+                        .all_pins_known(state.sessions().map(|session| session.id)),
+                    pin_report_age: soft
                         .sessions
-                        .silence(state.sessions().map(|session| session.id), now),
+                        .oldest_report_age(state.sessions().map(|session| session.id), now),
                 };
-                let mut held = Pinned::default();
+                let mut held = PinnedGarbage::default();
                 let is_pinned = |since, file| {
                     let is_pinned = soft.sessions.is_pinned(file);
                     if is_pinned {
@@ -526,7 +526,7 @@ impl Handle {
                     }
                     is_pinned
                 };
-                let aged = state.aged(state.garbage(), time.now_ns, gate.kept_ns());
+                let aged = state.aged(state.garbage(), time.now_ns, gate.min_age_ns());
                 let found =
                     garbage::releasable(aged, gate, time, is_pinned, settings.release_batch);
                 soft.pinned = held;
@@ -545,7 +545,7 @@ impl Handle {
         if count > 0 {
             tracing::debug!(versions = count, "garbage is released");
             self.apply(Command::ReleaseVersions { file_ids }).await?;
-            crash::point(Point::GarbageReleased);
+            failpoint::hit(Failpoint::GarbageReleased);
         }
         Ok(count)
     }
@@ -553,13 +553,13 @@ impl Handle {
     /// Looks up chunks that were unknown when a node reported them. Most are published a moment later; the others are
     /// deleted after the grace time.
     async fn look_up_unknown(&self) -> Result<(), RpcError> {
-        let grace = self.settings().unknown_grace;
+        let grace = self.settings().orphan_grace;
         let due = self.lead(|soft, now| soft.unknown.take_due(grace, UNKNOWN_BATCH, now))?;
         let mut found = Vec::new();
-        let mut doom: Vec<Due> = Vec::new();
+        let mut doom: Vec<DueOrphan> = Vec::new();
         let mut settled = Vec::new();
         let mut written = Vec::new();
-        self.inner.raft.peek(|state| {
+        self.inner.raft.read_local(|state| {
             // After a restore, these may be chunks that were written since the backup.
             let kept = state.restored().is_some();
             for due in due {
@@ -591,29 +591,29 @@ impl Handle {
         self.lead(|soft, now| {
             settled
                 .iter()
-                .for_each(|(node, chunk)| soft.unknown.forget(*node, *chunk));
+                .for_each(|(node, chunk)| soft.unknown.remove(*node, *chunk));
             written
                 .iter()
-                .for_each(|(node, chunk)| soft.unknown.is_written(*node, *chunk, now));
+                .for_each(|(node, chunk)| soft.unknown.restart_grace(*node, *chunk, now));
             let Soft {
                 unknown,
                 inventories,
                 ..
             } = soft;
             // One node a round, or all nodes of a large cluster would list their disks when a few fill the room.
-            let node = self.inner.raft.peek(|state| {
-                unknown.take_crowded_out(
-                    |node| !inventories.is_under_way(node),
+            let node = self.inner.raft.read_local(|state| {
+                unknown.take_overflowed_node(
+                    |node| !inventories.is_in_progress(node),
                     |file| state.pending(file).is_some(),
                 )
             });
             if let Some(node) = node {
-                inventories.hasten(node, now);
+                inventories.expedite(node, now);
             }
         })
     }
 
-    async fn doom(&self, mut doom: Vec<Due>) -> Result<Vec<(NodeId, ChunkId)>, RpcError> {
+    async fn doom(&self, mut doom: Vec<DueOrphan>) -> Result<Vec<(NodeId, ChunkId)>, RpcError> {
         let mut settled = Vec::new();
         doom.sort_by_key(|due| due.node);
         for of_node in doom.chunk_by(|a, b| a.node == b.node) {
@@ -621,18 +621,18 @@ impl Handle {
                 continue;
             };
             let chunks: Vec<_> = of_node.iter().map(|due| (due.chunk, due.file)).collect();
-            tracing::info!(%node, chunks = chunks.len(), "deleting chunks that no file version uses");
+            tracing::info!(%node, chunks = chunks.len(), "deleting orphan chunks");
             let found = chunks.len() as u64;
             if let Reply::Chunks { skipped } =
                 self.apply(Command::DoomUnknown { node, chunks }).await?
             {
                 let copies = found.saturating_sub(skipped.len() as u64);
                 if copies > 0 {
-                    crash::point(Point::UnknownDoomed);
+                    failpoint::hit(Failpoint::OrphanDeleteScheduled);
                     self.record_event(Fact::CopiesEvicted {
                         node,
                         copies,
-                        reason: "no version lists them".into(),
+                        reason: "no version references them".into(),
                     });
                 }
                 settled.extend(
@@ -653,7 +653,7 @@ fn scan_under_replicated(
     soft: &mut Soft,
     state: &State,
     window: usize,
-    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
+    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
 ) {
     let Some(end) = scan_window(
         soft,
@@ -682,7 +682,7 @@ fn scan_window(
     state: &State,
     (start, live): ((u32, ChunkId), u32),
     window: usize,
-    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
+    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
 ) -> Option<(u32, ChunkId)> {
     let mut last = None;
     let mut looked = 0;
@@ -693,8 +693,8 @@ fn scan_window(
         .take(window)
     {
         match consider(soft, entry.1) {
-            Some(Verdict::Busy | Verdict::Throttled) => busy += 1,
-            Some(Verdict::Planned) => busy = 0,
+            Some(PlanOutcome::Busy | PlanOutcome::Throttled) => busy += 1,
+            Some(PlanOutcome::Planned) => busy = 0,
             Some(_) | None => {}
         }
         last = Some(entry);
@@ -727,7 +727,7 @@ fn scan_suspects(
     soft: &mut Soft,
     state: &State,
     suspects: &[NodeId],
-    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<Verdict>,
+    consider: &mut impl FnMut(&mut Soft, ChunkId) -> Option<PlanOutcome>,
 ) {
     let start = soft
         .cursors
@@ -780,7 +780,7 @@ fn in_one_entry(state: &State, mut versions: Vec<FileId>) -> Vec<FileId> {
 
 /// Bytes of copies that must be freed so that enough nodes have room for a few chunks and `spare` thousandths of their
 /// capacity.
-fn shortage(soft: &mut Soft, state: &State, settings: &Settings, spare: u64, now: Instant) -> u64 {
+fn shortage(soft: &mut Soft, state: &State, settings: &LeaderSettings, spare: u64, now: Instant) -> u64 {
     let candidates = soft.candidates(state.nodes(), settings.placement_valid, now);
     let replication = state.settings().replication as usize;
     // At least two chunks, or a small node would be full before space counts as short.
@@ -816,28 +816,28 @@ fn oldest_trash(state: &State, bytes: u64, limit: usize) -> (Vec<FileId>, u64) {
 pub(super) fn consider_chunk(
     soft: &mut Soft,
     state: &State,
-    need: &Need,
+    need: &RepairRequest,
     candidates: &mut [Candidate],
-    wanted: Wanted,
+    wanted: ReplicationPolicy,
     now: Instant,
-) -> Verdict {
+) -> PlanOutcome {
     let Soft { planner, rng, .. } = soft;
     loop {
-        let verdict = planner.consider(need, candidates, wanted, now, rng);
-        let is_doomed = |job: &Job| state.is_doomed(job.target, job.chunk);
-        if verdict != Verdict::Planned || !planner.job_of(need.chunk).is_some_and(is_doomed) {
+        let verdict = planner.plan(need, candidates, wanted, now, rng);
+        let is_doomed = |job: &RepairJob| state.is_doomed(job.target, job.chunk);
+        if verdict != PlanOutcome::Planned || !planner.job_of(need.chunk).is_some_and(is_doomed) {
             return verdict;
         }
-        planner.avoid_target(need.chunk, now);
+        planner.cancel_and_block_target(need.chunk, now);
     }
 }
 
-pub(super) fn need(state: &State, chunk: ChunkId) -> Option<Need> {
+pub(super) fn need(state: &State, chunk: ChunkId) -> Option<RepairRequest> {
     let found = state.chunk(chunk)?;
-    Some(Need {
+    Some(RepairRequest {
         chunk,
         length: found.length,
         sha256: found.sha256,
-        holders: found.replicas.iter().copied().collect(),
+        replicas: found.replicas.iter().copied().collect(),
     })
 }

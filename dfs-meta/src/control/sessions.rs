@@ -1,9 +1,8 @@
-//! What the leader knows about sessions beyond the replicated state: when each last renewed, and which versions it has
-//! open.
+//! Renewal times and pins (open versions) of client sessions. Pure.
 //!
-//! Pins are soft state: after a change of leader, each client sends its full set with its next renewal (`need_full`).
-//! Until every live session has done so, the leader does not know which versions are open and releases nothing, see
-//! [`Sessions::all_heard`].
+//! Pins are not replicated. After a failover, each client sends its full set with its next renewal
+//! (`need_full`). Until every live session has done so, the leader does not know which versions are
+//! open and releases nothing.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -13,43 +12,43 @@ use std::{
 use dfs_common::{ErrorCode, FileId, SessionId};
 use dfs_proto::status::RpcError;
 
-/// Most open versions of one session. A mount has about as many as it has open files, which the kernel limits too.
+/// Maximum number of pins per session. A mount has about one per open file.
 const PINS_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
-struct Soft {
+struct SessionEntry {
     renewed: Instant,
-    /// Time up to which its open versions are known.
-    told: Instant,
+    /// When the client captured its last pin report.
+    reported: Instant,
     /// Whether this leader has received its full set of pins.
-    heard: bool,
+    has_full_pins: bool,
     pins: HashSet<FileId>,
 }
 
-/// What a client sends with a renewal.
+/// The pin report in a session renewal.
 #[derive(Debug, Default, Clone)]
-pub struct Renewal {
-    /// Whether `pins` replaces everything known.
+pub struct PinReport {
+    /// Whether `pins` replaces all earlier pins.
     pub full: bool,
     /// Versions opened since the last renewal, or all open versions if `full` is set.
     pub pins: Vec<FileId>,
     /// Versions closed since the last renewal.
     pub unpins: Vec<FileId>,
-    /// Age of these lists: the client may have tried for a while to send them.
+    /// Age of this report; the client may have been retrying for a while.
     pub age: Duration,
 }
 
-/// Renewals and pins under this leader.
+/// Renewal times and pins of all sessions.
 #[derive(Debug)]
-pub struct Sessions {
+pub struct SessionTable {
     leader_since: Instant,
     lease: Duration,
-    sessions: HashMap<SessionId, Soft>,
+    sessions: HashMap<SessionId, SessionEntry>,
     pinned: HashMap<FileId, u32>,
 }
 
-impl Sessions {
-    /// The sessions of a leader that has been leading since `leader_since` and has heard nothing yet.
+impl SessionTable {
+    /// Creates an empty table whose leases start at `leader_since`.
     #[must_use]
     pub fn new(lease: Duration, leader_since: Instant) -> Self {
         Self {
@@ -60,12 +59,12 @@ impl Sessions {
         }
     }
 
-    /// This process did not listen before `now`: every lease starts at this time or later.
-    pub fn listen_anew(&mut self, now: Instant) {
+    /// Restarts all leases at `now`, because this process was suspended.
+    pub fn reset_timers(&mut self, now: Instant) {
         self.leader_since = now;
     }
 
-    /// A session was opened with this leader, by a client that has `pins` open.
+    /// Adds a new session with its initial pins.
     ///
     /// # Errors
     /// As [`Self::renew`].
@@ -75,90 +74,91 @@ impl Sessions {
         pins: Vec<FileId>,
         now: Instant,
     ) -> Result<(), RpcError> {
-        // If the client has asked twice, it may have renewed the session before the first request is through.
-        if self.is_heard(session) {
+        // If the client retried, it may have renewed the session before its first request arrives
+        // here.
+        if self.has_full_pins(session) {
             return Ok(());
         }
         self.renew(
             session,
-            Renewal {
+            PinReport {
                 full: true,
                 pins,
-                ..Renewal::default()
+                ..PinReport::default()
             },
             now,
         )
         .map(drop)
     }
 
-    /// A new process of a client continues its session, and counts this as a renewal. Not so if this leader has not heard what
-    /// the session has open: others wait for that, so its lease must end if no process lives long enough to tell.
-    pub fn reopened(&mut self, session: SessionId, now: Instant) {
-        if let Some(soft) = self.sessions.get_mut(&session).filter(|soft| soft.heard) {
-            soft.renewed = now;
+    /// Renews a session that a new client process has resumed, but only if its pins are known.
+    /// Garbage collection and locks wait for them, so the lease must expire if no process lives
+    /// long enough to report them.
+    pub fn resumed(&mut self, session: SessionId, now: Instant) {
+        if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.has_full_pins) {
+            entry.renewed = now;
         }
     }
 
     /// Renews a session. Returns whether the next renewal must contain the full set of pins.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] if the session has too many versions open. Its pins stay as they were.
+    /// The session would have too many pins. Its pins are unchanged.
     pub fn renew(
         &mut self,
         session: SessionId,
-        renewal: Renewal,
+        report: PinReport,
         now: Instant,
     ) -> Result<bool, RpcError> {
-        let soft = self.sessions.entry(session).or_insert(Soft {
+        let entry = self.sessions.entry(session).or_insert(SessionEntry {
             renewed: now,
-            told: now,
-            heard: false,
+            reported: now,
+            has_full_pins: false,
             pins: HashSet::new(),
         });
-        let kept = if renewal.full { 0 } else { soft.pins.len() };
-        if kept + renewal.pins.len() > PINS_MAX {
+        let kept = if report.full { 0 } else { entry.pins.len() };
+        if kept + report.pins.len() > PINS_MAX {
             return Err(RpcError::new(
                 ErrorCode::TooLarge,
                 format!("a session may have {PINS_MAX} versions open"),
             ));
         }
-        soft.renewed = now;
-        soft.told = now.checked_sub(renewal.age).unwrap_or(now);
-        if renewal.full {
-            soft.heard = true;
-            for file in std::mem::take(&mut soft.pins) {
+        entry.renewed = now;
+        entry.reported = now.checked_sub(report.age).unwrap_or(now);
+        if report.full {
+            entry.has_full_pins = true;
+            for file in std::mem::take(&mut entry.pins) {
                 release(&mut self.pinned, file);
             }
         }
-        // Pins are kept even if this leader does not have the full set that they add to, because keeping too much is
-        // safe.
-        for file in renewal.pins {
-            if soft.pins.insert(file) {
+        // Incremental pins are kept even without the full set, because extra pins are safe.
+        for file in report.pins {
+            if entry.pins.insert(file) {
                 *self.pinned.entry(file).or_default() += 1;
             }
         }
-        for file in renewal.unpins {
-            if soft.pins.remove(&file) {
+        for file in report.unpins {
+            if entry.pins.remove(&file) {
                 release(&mut self.pinned, file);
             }
         }
-        Ok(!soft.heard)
+        Ok(!entry.has_full_pins)
     }
 
     /// Forgets a session that has ended.
     pub fn closed(&mut self, session: SessionId) {
-        let Some(soft) = self.sessions.remove(&session) else {
+        let Some(entry) = self.sessions.remove(&session) else {
             return;
         };
-        for file in soft.pins {
+        for file in entry.pins {
             release(&mut self.pinned, file);
         }
     }
 
     /// Whether this leader has received the full set of pins of a session.
     #[must_use]
-    pub fn is_heard(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|soft| soft.heard)
+    pub fn has_full_pins(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|entry| entry.has_full_pins)
     }
 
     /// Whether any session has `file` open.
@@ -167,45 +167,45 @@ impl Sessions {
         self.pinned.contains_key(&file)
     }
 
-    /// The sessions that have `file` open, in order.
+    /// Returns the sessions that have `file` open, sorted by id.
     #[must_use]
-    pub fn holders(&self, file: FileId) -> Vec<SessionId> {
-        let mut holders: Vec<_> = self
+    pub fn readers(&self, file: FileId) -> Vec<SessionId> {
+        let mut readers: Vec<_> = self
             .sessions
             .iter()
-            .filter(|(_, soft)| soft.pins.contains(&file))
+            .filter(|(_, entry)| entry.pins.contains(&file))
             .map(|(id, _)| *id)
             .collect();
-        holders.sort_unstable();
-        holders
+        readers.sort_unstable();
+        readers
     }
 
-    /// The `known` sessions that did not renew within their lease. A session that this leader never heard from gets a
-    /// full lease, starting when the leader began to lead.
+    /// Returns the `known` sessions whose lease has expired. A session that has not contacted this
+    /// leader gets a full lease from the start of the term.
     pub fn expired(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Vec<SessionId> {
         known
             .filter(|session| {
                 let renewed = self
                     .sessions
                     .get(session)
-                    .map_or(self.leader_since, |soft| soft.renewed);
+                    .map_or(self.leader_since, |entry| entry.renewed);
                 now.saturating_duration_since(renewed.max(self.leader_since)) > self.lease
             })
             .collect()
     }
 
     /// Whether this leader has received the full sets of pins of all `known` sessions.
-    pub fn all_heard(&self, mut known: impl Iterator<Item = SessionId>) -> bool {
-        known.all(|session| self.sessions.get(&session).is_some_and(|soft| soft.heard))
+    pub fn all_pins_known(&self, mut known: impl Iterator<Item = SessionId>) -> bool {
+        known.all(|session| self.sessions.get(&session).is_some_and(|entry| entry.has_full_pins))
     }
 
-    /// The longest time for which any of the `known` sessions has not reported what it has open. Versions opened since
-    /// then are not known here.
-    pub fn silence(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Duration {
+    /// Returns the age of the oldest pin report among the `known` sessions. Versions opened since
+    /// then may be missing from the pins.
+    pub fn oldest_report_age(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Duration {
         let told = |id| {
             self.sessions
                 .get(&id)
-                .map_or(self.leader_since, |soft| soft.told)
+                .map_or(self.leader_since, |entry| entry.reported)
         };
         known
             .map(|id| now.saturating_duration_since(told(id)))
@@ -246,9 +246,9 @@ mod tests {
         FileId([n; 16])
     }
 
-    fn pins(full: bool, pins: &[u8], unpins: &[u8]) -> Renewal {
+    fn pins(full: bool, pins: &[u8], unpins: &[u8]) -> PinReport {
         let files = |list: &[u8]| list.iter().copied().map(file).collect();
-        Renewal {
+        PinReport {
             full,
             pins: files(pins),
             unpins: files(unpins),
@@ -259,64 +259,64 @@ mod tests {
     #[test]
     fn a_new_leader_asks_for_the_full_set() {
         let t0 = Instant::now();
-        let mut sessions = Sessions::new(LEASE, t0);
+        let mut sessions = SessionTable::new(LEASE, t0);
         let s = SessionId(1);
-        assert!(!sessions.all_heard([s].into_iter()));
+        assert!(!sessions.all_pins_known([s].into_iter()));
         assert!(
             sessions
                 .renew(s, pins(false, &[1], &[]), t0)
                 .expect("small"),
             "needs the full set"
         );
-        assert!(sessions.is_pinned(file(1)), "but believes what it heard");
-        assert!(!sessions.all_heard([s].into_iter()));
+        assert!(sessions.is_pinned(file(1)), "incremental pins count already");
+        assert!(!sessions.all_pins_known([s].into_iter()));
         assert!(!sessions.renew(s, pins(true, &[2], &[]), t0).expect("small"));
-        assert!(sessions.all_heard([s].into_iter()));
+        assert!(sessions.all_pins_known([s].into_iter()));
         assert!(!sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
     }
 
     #[test]
-    fn leases_end_but_not_within_a_lease_of_a_new_leader() {
+    fn new_leader_grants_full_lease_before_expiring_sessions() {
         let t0 = Instant::now();
-        let mut sessions = Sessions::new(LEASE, t0);
+        let mut sessions = SessionTable::new(LEASE, t0);
         sessions.opened(SessionId(1), vec![], t0).expect("small");
         let known = || [SessionId(1), SessionId(2)].into_iter();
         assert!(sessions.expired(known(), t0 + LEASE).is_empty());
         sessions
             .renew(
                 SessionId(1),
-                Renewal::default(),
+                PinReport::default(),
                 t0 + Duration::from_secs(30),
             )
             .expect("small");
         let later = t0 + LEASE + Duration::from_secs(1);
         assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
-        sessions.reopened(SessionId(2), later);
+        sessions.resumed(SessionId(2), later);
         assert_eq!(
             sessions.expired(known(), later),
             [SessionId(2)],
-            "it has not told what it has open"
+            "it has not reported its pins"
         );
         sessions
             .renew(SessionId(2), pins(true, &[], &[]), t0)
             .expect("small");
         assert_eq!(sessions.expired(known(), later), [SessionId(2)]);
-        sessions.reopened(SessionId(2), later);
+        sessions.resumed(SessionId(2), later);
         assert!(
             sessions.expired(known(), later).is_empty(),
-            "a new process of its client continues it"
+            "a new client process resumed it"
         );
-        sessions.listen_anew(later);
+        sessions.reset_timers(later);
         assert!(
             sessions.expired(known(), later + LEASE).is_empty(),
-            "the leader stood still until then"
+            "the leader was suspended until then"
         );
     }
 
     #[test]
     fn a_session_that_ends_pins_nothing() {
         let t0 = Instant::now();
-        let mut sessions = Sessions::new(LEASE, t0);
+        let mut sessions = SessionTable::new(LEASE, t0);
         sessions.opened(SessionId(1), vec![], t0).expect("small");
         sessions
             .renew(SessionId(1), pins(false, &[1, 1, 2], &[]), t0)
@@ -327,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_session_pins_what_its_client_has_open_from_a_lost_one() {
+    fn new_session_carries_over_pins_of_expired_one() {
         let t0 = Instant::now();
-        let mut sessions = Sessions::new(LEASE, t0);
+        let mut sessions = SessionTable::new(LEASE, t0);
         let lost = SessionId(1);
         let new = SessionId(2);
         sessions.opened(lost, vec![], t0).expect("small");
@@ -340,7 +340,7 @@ mod tests {
         sessions
             .opened(new, vec![file(1), file(2)], t0)
             .expect("small");
-        assert!(sessions.all_heard([new].into_iter()));
+        assert!(sessions.all_pins_known([new].into_iter()));
         assert!(sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
         sessions
             .renew(new, pins(false, &[3], &[1]), t0)
@@ -354,14 +354,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pinned_is_what_any_session_has_open(
+        fn pinned_set_is_union_of_session_pins(
             steps in proptest::collection::vec(
                 (0..3u64, any::<bool>(), proptest::collection::vec(0..6u8, 0..4), proptest::collection::vec(0..6u8, 0..4), 0..10u8),
                 1..60,
             ),
         ) {
             let t0 = Instant::now();
-            let mut sessions = Sessions::new(LEASE, t0);
+            let mut sessions = SessionTable::new(LEASE, t0);
             let mut model: HashMap<u64, HashSet<u8>> = HashMap::new();
             for (session, full, add, remove, closing) in steps {
                 if closing == 0 {

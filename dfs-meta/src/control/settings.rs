@@ -1,50 +1,51 @@
-//! All settings of the leader's control loops. Settings that the whole cluster must agree on (replication, chunk size,
-//! write quorum) are in the replicated state instead.
+//! Settings of the leader's components. Cluster-wide settings (replication, chunk size, write
+//! quorum) are in the replicated state instead.
 
 use std::time::Duration;
 
-/// Settings of the control loops.
+/// Settings of the leader's components.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// How often the leader looks at nodes, sessions, repairs and garbage.
+pub struct LeaderSettings {
+    /// Interval of the background tasks.
     pub tick: Duration,
-    /// How often storage nodes are asked to report.
+    /// Heartbeat interval of storage nodes.
     pub heartbeat: Duration,
-    /// Silence after which a storage node is suspect.
+    /// Time without a heartbeat after which a storage node is suspect.
     pub suspect: Duration,
-    /// Silence after which a storage node is dead, so that its copies count as lost.
+    /// Time without a heartbeat after which a storage node is dead and its replicas count as lost.
     pub dead: Duration,
-    /// Silence after which a session ends.
+    /// Time without a renewal after which a session expires.
     pub session_lease: Duration,
-    /// How often clients renew. After a change of leader, garbage waits for two renewals.
+    /// Session renewal interval. After a failover, garbage collection waits for two intervals.
     pub renewal: Duration,
     /// Age at which an unreferenced version is released.
     pub gc_grace: Duration,
-    /// Age at which a chunk that no version lists is deleted. Longer than the session lease, so that the session of its
-    /// writer has ended by then.
-    pub unknown_grace: Duration,
-    /// Most copies of such chunks that the leader remembers: about 50 MB. Inventories find the others again.
-    pub unknown_max: usize,
-    /// How often the full inventory of a node is taken without a special reason.
-    pub inventory_interval: Duration,
-    /// How long after a change of leader the first full inventory is taken of a node that did not restart, so that a
-    /// failover does not cause a scan.
-    pub inventory_delay: Duration,
-    /// Most entries in one page of an inventory.
-    pub inventory_page: u32,
-    /// Most deletions in one heartbeat answer.
+    /// Age at which an orphan chunk is deleted. Longer than the session lease, so that its writer's
+    /// session has expired by then.
+    pub orphan_grace: Duration,
+    /// Maximum number of tracked orphan replicas; about 50 MB by default. Full chunk reports find
+    /// the others again.
+    pub orphans_max: usize,
+    /// Interval between regular full chunk reports of a node.
+    pub full_report_interval: Duration,
+    /// Delay after a failover before the first full chunk report of a node that did not restart, so
+    /// that a failover does not trigger a scan.
+    pub full_report_delay: Duration,
+    /// Maximum number of entries in one page of a full chunk report.
+    pub full_report_page: u32,
+    /// Maximum number of deletions in one heartbeat response.
     pub delete_page: usize,
-    /// Most versions released by one command.
+    /// Maximum number of versions released by one command.
     pub release_batch: usize,
-    /// Share of its capacity, in thousandths, that must stay free on as many nodes as a chunk has copies. If less is
-    /// free, the oldest trash is removed early.
+    /// Fraction of capacity, in thousandths, that must stay free on as many nodes as the
+    /// replication factor. Below that, the oldest trash is evicted early.
     pub trash_spare: u64,
     /// How long a placement may be used.
     pub placement_valid: Duration,
     /// Bytes of a storage node that placement leaves free, in addition to what the node itself reserves.
     pub reserve_bytes: u64,
-    /// How long the nodes of a chunk must have been in their current state before a surplus copy is deleted, because a
-    /// node that has returned may fail again.
+    /// How long the nodes of a chunk must have been in their current state before an excess replica
+    /// is deleted, because a node that has returned may fail again.
     pub trim_grace: Duration,
     /// Limits of repair.
     pub repair: RepairSettings,
@@ -53,25 +54,26 @@ pub struct Settings {
 /// Limits of repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepairSettings {
-    /// Most jobs of one source, in progress and waiting, for each kind (endangered or not). Enough that a source with
-    /// small chunks does not run out of work between two heartbeats. How many jobs it works on at once is limited by
-    /// streams.
+    /// Maximum number of running and queued jobs per source and priority. Large enough that a
+    /// source with small chunks does not run dry between two heartbeats. The stream limits bound
+    /// how many run concurrently.
     pub queue_jobs: usize,
-    /// Most bytes of these jobs.
+    /// Maximum total size of these jobs in bytes.
     pub queue_bytes: u64,
-    /// Most jobs in total, which limits the leader's memory.
+    /// Maximum number of jobs in total, which bounds the leader's memory.
     pub total: usize,
-    /// A job without a result is issued again after this time, or later if its chunk is large, see [`Self::lease_of`].
+    /// A job without a result is planned again after this time, or later for a large chunk, see
+    /// [`Self::lease_of`].
     pub lease: Duration,
-    /// How long a chunk may lack copies before it is repaired, if all its recorded holders are alive: the third copy of
-    /// a new chunk is usually still on its way.
-    pub fresh: Duration,
-    /// First pause after a failed job, for its chunk and target; doubled with each further failure.
+    /// Grace period before a chunk is repaired if all its recorded replicas are alive: the last
+    /// replica of a new chunk is usually still being written.
+    pub grace: Duration,
+    /// Initial backoff for a chunk and node after a failed job; doubled with each further failure.
     pub backoff: Duration,
-    /// Longest such pause.
+    /// Maximum backoff.
     pub backoff_max: Duration,
-    /// Chunks looked at in one round: this many from the most endangered on, and as many from where the last round
-    /// stopped.
+    /// Chunks scanned per round: this many with the fewest replicas, and as many from where the
+    /// last round stopped.
     pub window: usize,
 }
 
@@ -79,7 +81,7 @@ pub struct RepairSettings {
 const LEASE_BYTES: u32 = 4 << 20;
 
 impl RepairSettings {
-    /// Time for a copy of `length` bytes.
+    /// Returns the lease of a job for a chunk of `length` bytes.
     #[must_use]
     pub fn lease_of(&self, length: u32) -> Duration {
         self.lease * length.div_ceil(LEASE_BYTES).max(1)
@@ -93,7 +95,7 @@ impl Default for RepairSettings {
             queue_bytes: 128 << 20,
             total: 65_536,
             lease: Duration::from_secs(30),
-            fresh: Duration::from_secs(5),
+            grace: Duration::from_secs(5),
             backoff: Duration::from_secs(5),
             backoff_max: Duration::from_secs(300),
             window: 1024,
@@ -101,7 +103,7 @@ impl Default for RepairSettings {
     }
 }
 
-impl Default for Settings {
+impl Default for LeaderSettings {
     fn default() -> Self {
         Self {
             tick: Duration::from_millis(500),
@@ -111,11 +113,11 @@ impl Default for Settings {
             session_lease: Duration::from_secs(60),
             renewal: Duration::from_secs(10),
             gc_grace: Duration::from_secs(60),
-            unknown_grace: Duration::from_secs(600),
-            unknown_max: 200_000,
-            inventory_interval: Duration::from_secs(6 * 3600),
-            inventory_delay: Duration::from_secs(120),
-            inventory_page: 1000,
+            orphan_grace: Duration::from_secs(600),
+            orphans_max: 200_000,
+            full_report_interval: Duration::from_secs(6 * 3600),
+            full_report_delay: Duration::from_secs(120),
+            full_report_page: 1000,
             delete_page: 1000,
             release_batch: 1024,
             trash_spare: 50,
@@ -127,13 +129,13 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl LeaderSettings {
     /// Sets the session lease, and the renewal interval to a sixth of it, so that five renewals may be lost.
     #[must_use]
     pub fn with_session_lease(mut self, lease: Duration) -> Self {
         self.session_lease = lease;
         self.renewal = lease / 6;
-        self.unknown_grace = self.unknown_grace.max(lease * 2);
+        self.orphan_grace = self.orphan_grace.max(lease * 2);
         self
     }
 }

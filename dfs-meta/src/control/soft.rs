@@ -5,27 +5,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, node::Health};
+use dfs_common::{ChunkId, ErrorCode, NodeId, node::NodeLiveness};
 use dfs_proto::status::RpcError;
 use rand::{SeedableRng, rngs::StdRng};
 
 use super::{
-    Freeable, NodeFigures,
+    FreeableSpace, NodeStats,
     arriving::Arriving,
-    checks::Checks,
-    detector::{Detector, Timing},
-    disks::Disks,
-    garbage::{self, Pinned, UnknownChunks},
-    inventory::{self, Inventories},
+    checks::VerifyQueue,
+    detector::{FailureDetector, DetectorTimeouts},
+    disks::VolumeTable,
+    garbage::{self, PinnedGarbage, OrphanTable},
+    inventory::{self, ReportSchedule},
     locks::SessionLocks,
-    lost::LostCopies,
-    placement::{Candidate, Outstanding},
-    rebalance::Rebalancer,
-    repair::Planner,
-    sessions::Sessions,
-    settings::Settings,
-    spread::Survey,
-    trim::Trimmer,
+    lost::LostReplicaTable,
+    placement::{Candidate, OutstandingBytes},
+    rebalance::RebalancePlanner,
+    repair::RepairPlanner,
+    sessions::SessionTable,
+    settings::LeaderSettings,
+    spread::PlacementAudit,
+    trim::TrimPlanner,
 };
 use crate::fsm::{self, Node};
 
@@ -114,34 +114,34 @@ pub(super) struct Soft {
     listened: Instant,
     /// Time without use after which this process counts as having been stopped.
     standstill: Duration,
-    pub(super) detector: Detector,
-    pub(super) sessions: Sessions,
+    pub(super) detector: FailureDetector,
+    pub(super) sessions: SessionTable,
     pub(super) locks: SessionLocks,
-    pub(super) outstanding: Outstanding,
-    pub(super) planner: Planner,
-    pub(super) trimmer: Trimmer,
-    pub(super) rebalancer: Rebalancer,
-    pub(super) survey: Survey,
-    pub(super) unknown: UnknownChunks,
-    pub(super) inventories: Inventories,
+    pub(super) outstanding: OutstandingBytes,
+    pub(super) planner: RepairPlanner,
+    pub(super) trimmer: TrimPlanner,
+    pub(super) rebalancer: RebalancePlanner,
+    pub(super) survey: PlacementAudit,
+    pub(super) unknown: OrphanTable,
+    pub(super) inventories: ReportSchedule,
     pub(super) reports: HashMap<NodeId, Report>,
     /// Nodes that were nearly full when they last reported.
     pub(super) low_on_space: BTreeSet<NodeId>,
-    pub(super) disks: Disks,
+    pub(super) disks: VolumeTable,
     /// Nodes that lost a disk. Files that were being written at that time may still be published with copies that were
     /// on it.
     pub(super) losses: BTreeMap<NodeId, Loss>,
     /// Lost copies of chunks that no published version lists yet.
-    pub(super) lost: LostCopies,
+    pub(super) lost: LostReplicaTable,
     /// New chunks whose last copies are on their way.
     pub(super) arriving: Arriving,
     /// Copies that were reported as bad, which their nodes should check.
-    pub(super) checks: Checks,
+    pub(super) checks: VerifyQueue,
     /// Surplus copies that are to be deleted.
     pub(super) trimmed: BTreeMap<(NodeId, ChunkId), Trimmed>,
     pub(super) cursors: Cursors,
     /// Garbage that clients still have open, as of the last round.
-    pub(super) pinned: Pinned,
+    pub(super) pinned: PinnedGarbage,
     /// Versions removed from the trash early because space was short.
     pub(super) given_up: u64,
     /// Until when space that is being freed is expected to show up.
@@ -157,11 +157,11 @@ pub(super) struct Soft {
 
 impl Soft {
     /// `began_ns` is the cluster's time.
-    pub(super) fn new(term: u64, began_ns: i64, settings: &Settings, now: Instant) -> Self {
+    pub(super) fn new(term: u64, began_ns: i64, settings: &LeaderSettings, now: Instant) -> Self {
         // Nodes remember the numbers of orders and requests. Numbers that start with the time are not used again by the
         // next leader, even if that is the same process in the same term, restarted.
         let last = began_ns.unsigned_abs();
-        let timing = Timing {
+        let timing = DetectorTimeouts {
             heartbeat: settings.heartbeat,
             suspect: settings.suspect,
             dead: settings.dead,
@@ -177,26 +177,26 @@ impl Soft {
             since: now,
             listened: now,
             standstill: blameless.min(STANDSTILL),
-            detector: Detector::new(timing, now),
-            sessions: Sessions::new(settings.session_lease, now),
+            detector: FailureDetector::new(timing, now),
+            sessions: SessionTable::new(settings.session_lease, now),
             locks: SessionLocks::default(),
-            outstanding: Outstanding::default(),
-            planner: Planner::new(settings.repair.clone(), last, now),
-            trimmer: Trimmer::default(),
-            rebalancer: Rebalancer::default(),
-            survey: Survey::default(),
-            unknown: UnknownChunks::new(settings.unknown_max),
-            inventories: Inventories::new(last),
+            outstanding: OutstandingBytes::default(),
+            planner: RepairPlanner::new(settings.repair.clone(), last, now),
+            trimmer: TrimPlanner::default(),
+            rebalancer: RebalancePlanner::default(),
+            survey: PlacementAudit::default(),
+            unknown: OrphanTable::new(settings.orphans_max),
+            inventories: ReportSchedule::new(last),
             reports: HashMap::new(),
             low_on_space: BTreeSet::new(),
-            disks: Disks::new(last),
+            disks: VolumeTable::new(last),
             losses: BTreeMap::new(),
-            lost: LostCopies::default(),
+            lost: LostReplicaTable::default(),
             arriving: Arriving::default(),
-            checks: Checks::default(),
+            checks: VerifyQueue::default(),
             trimmed: BTreeMap::new(),
             cursors: Cursors::default(),
-            pinned: Pinned::default(),
+            pinned: PinnedGarbage::default(),
             given_up: 0,
             freeing_until: None,
             ahead: None,
@@ -215,10 +215,10 @@ impl Soft {
         if still > self.standstill {
             tracing::info!(
                 ?still,
-                "this process was suspended; the timeouts of nodes and clients start again now"
+                "this process was suspended; restarting the timeouts of nodes and sessions"
             );
-            self.detector.listen_anew(now);
-            self.sessions.listen_anew(now);
+            self.detector.reset_timers(now);
+            self.sessions.reset_timers(now);
         }
     }
 
@@ -250,7 +250,7 @@ impl Soft {
                         .reports
                         .get(&node.id)
                         .map_or(0, |report| report.active_streams),
-                    recently_failed: self.detector.recently_accused(node.id, now)
+                    recently_failed: self.detector.has_recent_failure_report(node.id, now)
                         || self.detector.is_held_down(node.id, now),
                 }
             })
@@ -258,35 +258,35 @@ impl Soft {
     }
 
     /// The figures of a node from its last report, or from the record if it has not reported yet.
-    pub(super) fn figures(&self, node: &Node, now: Instant) -> NodeFigures {
-        let silent = self.detector.silence(node.id, now);
-        let counts_losses = self.inventories.counts_losses(node.id);
+    pub(super) fn figures(&self, node: &Node, now: Instant) -> NodeStats {
+        let silent = self.detector.last_seen(node.id, now);
+        let counts_losses = self.inventories.is_rescan_pending(node.id);
         match self.reports.get(&node.id) {
             Some(Report {
                 capacity_bytes,
                 used_bytes,
                 chunk_count,
                 ..
-            }) => NodeFigures {
+            }) => NodeStats {
                 capacity_bytes: *capacity_bytes,
                 used_bytes: *used_bytes,
                 chunk_count: *chunk_count,
-                silent,
-                counts_losses,
+                last_seen: silent,
+                rescan_pending: counts_losses,
             },
-            None => NodeFigures {
+            None => NodeStats {
                 capacity_bytes: node.capacity_bytes,
                 used_bytes: node.chunk_bytes,
                 chunk_count: node.chunk_count,
-                silent,
-                counts_losses,
+                last_seen: silent,
+                rescan_pending: counts_losses,
             },
         }
     }
 
     /// A heartbeat or registration arrived.
     pub(super) fn heard(&mut self, node: NodeId, report: Report, now: Instant) {
-        self.detector.heard(node, now);
+        self.detector.record_heartbeat(node, now);
         self.reports.insert(node, report);
     }
 
@@ -324,19 +324,19 @@ impl Soft {
         }
         let expected: Vec<&Node> = members
             .into_iter()
-            .filter(|node| node.health == Health::Alive)
+            .filter(|node| node.health == NodeLiveness::Alive)
             .collect();
         if expected.iter().copied().filter(has_beaten).count() * 2 <= expected.len() {
             return None;
         }
-        let heard = |id: NodeId| self.detector.silence(id, now) < CLOCK_REPORT_TTL;
+        let heard = |id: NodeId| self.detector.last_seen(id, now) < CLOCK_REPORT_TTL;
         let reports = self.reports.iter().filter(|(id, _)| heard(**id));
         let ahead = |(clock_ns, said): (i64, Instant)| {
             let passed =
                 i64::try_from(now.saturating_duration_since(said).as_nanos()).unwrap_or(i64::MAX);
             now_ns.saturating_sub(clock_ns.saturating_add(passed))
         };
-        let ahead_ns = garbage::ahead(
+        let ahead_ns = garbage::median_skew_ns(
             reports
                 .filter_map(|(_, report)| report.clock.map(ahead))
                 .collect(),
@@ -344,7 +344,8 @@ impl Soft {
         if self.must_blame_clocks(ahead_ns > 0, now) {
             tracing::error!(
                 seconds = ahead_ns / 1_000_000_000,
-                "the time of the cluster is ahead of the clocks of its storage nodes: correct the clocks of all machines; removed data is still kept for its full time"
+                "cluster time is ahead of the storage nodes' clocks: correct the clocks of \
+                 all machines; removed data is still kept for its full retention"
             );
         }
         Some(ahead_ns)
@@ -377,7 +378,7 @@ impl Soft {
         &self,
         error: RpcError,
         settings: fsm::Settings,
-        freeable: Freeable,
+        freeable: FreeableSpace,
         now: Instant,
     ) -> RpcError {
         let pinned = self
@@ -426,13 +427,14 @@ impl Soft {
             .collect();
         for (node, chunk) in &spared {
             self.trimmed.remove(&(*node, *chunk));
-            self.planner.trust(*chunk, *node);
+            self.planner.unblock_target(*chunk, *node);
             self.inventories.repeat(*node, now);
         }
         if !spared.is_empty() {
             tracing::info!(
                 copies = spared.len(),
-                "keeping surplus copies for now: the other copies are not confirmed, or their node is away"
+                "keeping excess replicas for now: too few other replicas are live, or their \
+                 node is down"
             );
         }
     }
@@ -446,7 +448,7 @@ impl Soft {
 
     /// A node has lost a disk, at `at_ns` or before. Its chunks are searched for at once.
     pub(super) fn lost_disk(&mut self, node: NodeId, at_ns: i64, now: Instant) {
-        self.inventories.lost_disk(node);
+        self.inventories.volume_lost(node);
         self.losses.insert(node, Loss::new(at_ns, now));
     }
 
@@ -461,12 +463,12 @@ impl Soft {
         } = self;
         losses.retain(|node, lost| {
             // A search in progress is not restarted, or it might never complete.
-            if inventories.is_searching(*node) {
+            if inventories.is_rescanning(*node) {
                 return true;
             }
             let is_writing = oldest_ns.is_some_and(|opened_ns| opened_ns <= lost.at_ns);
             if !is_writing || lost.look <= now {
-                inventories.search(*node);
+                inventories.rescan(*node);
                 lost.look = now + lost.wait;
                 lost.wait = lost.wait * 2;
             }
@@ -475,11 +477,11 @@ impl Soft {
     }
 
     /// Schedules a first inventory of each node, spread over time, and forgets nodes that are gone.
-    pub(super) fn settle(&mut self, nodes: &[Node], settings: &Settings, now: Instant) {
+    pub(super) fn settle(&mut self, nodes: &[Node], settings: &LeaderSettings, now: Instant) {
         for node in nodes {
-            self.inventories.want(
+            self.inventories.ensure_scheduled(
                 node.id,
-                inventory::first_due(self.since, settings.inventory_delay, node.id),
+                inventory::first_due(self.since, settings.full_report_delay, node.id),
             );
         }
         let known = |id: NodeId| nodes.iter().any(|node| node.id == id);
@@ -501,7 +503,7 @@ mod tests {
     fn only_a_step_forward_disturbs_the_ages() {
         let start = Instant::now();
         let second = 1_000_000_000;
-        let mut soft = Soft::new(1, 50 * second, &Settings::default(), start);
+        let mut soft = Soft::new(1, 50 * second, &LeaderSettings::default(), start);
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         soft.watch_clock(60 * second, at(10));
         soft.watch_clock(55 * second, at(11));
@@ -515,7 +517,7 @@ mod tests {
     #[test]
     fn clocks_are_not_blamed_for_heartbeats_that_came_late() {
         let start = Instant::now();
-        let mut soft = Soft::new(1, 0, &Settings::default(), start);
+        let mut soft = Soft::new(1, 0, &LeaderSettings::default(), start);
         let looks = [
             (0, true),
             (50, true),
@@ -540,20 +542,20 @@ mod tests {
         let began = Instant::now();
         let heartbeat = Duration::from_millis(300);
         let suspect = Duration::from_millis(1500);
-        let settings = Settings {
+        let settings = LeaderSettings {
             heartbeat,
             suspect,
             dead: suspect * 2,
-            ..Settings::default()
+            ..LeaderSettings::default()
         };
         for still_ms in (0..5000).step_by(100) {
             let mut soft = Soft::new(1, 0, &settings, began);
-            soft.detector.heard(node, began);
+            soft.detector.record_heartbeat(node, began);
             soft.listen(began + heartbeat);
             let now = began + heartbeat + Duration::from_millis(still_ms);
             soft.listen(now);
             assert_eq!(
-                soft.detector.judge(node, Health::Alive, false, now),
+                soft.detector.evaluate(node, NodeLiveness::Alive, false, now),
                 None,
                 "after {still_ms} ms"
             );
@@ -563,8 +565,8 @@ mod tests {
         ticks.for_each(|now| soft.listen(now));
         let now = began + settings.tick * 4;
         assert_eq!(
-            soft.detector.judge(node, Health::Alive, false, now),
-            Some(Health::Suspect),
+            soft.detector.evaluate(node, NodeLiveness::Alive, false, now),
+            Some(NodeLiveness::Suspect),
             "it did not stand still"
         );
     }

@@ -1,11 +1,12 @@
-//! Finds chunks whose copies are closer together than they need to be, and the moves that spread them. Pure.
+//! Finds misplaced chunks, whose replicas share more failure domains than necessary, and the moves
+//! that fix them. Pure.
 //!
-//! New copies are spread as far as the nodes of that moment allow. Racks may be named or added later, and a lost rack may
-//! be replaced by empty nodes. So [`Survey`] looks at all chunks in steps, again and again: the administrator sees how
-//! many are badly spread, and a running rebalance moves them.
+//! New replicas are spread as well as the nodes at that time allow, but racks may be labelled,
+//! added or replaced later. [`PlacementAudit`] therefore scans all chunks repeatedly and incrementally.
+//! `dfsctl` shows the count, and a running rebalance moves the misplaced chunks.
 //!
-//! Each of these moves lowers the sum of [`Candidate::nearness`] over all pairs of copies. Moves that even out the fill
-//! never raise it. So neither kind undoes the other, and both come to an end.
+//! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and moves
+//! that balance utilization never raise it. Neither kind undoes the other, so both terminate.
 
 use std::{
     cmp::Reverse,
@@ -15,41 +16,42 @@ use std::{
 
 use dfs_common::{ChunkId, NodeId, node::NodeState};
 
-use super::{placement::Candidate, rebalance::Fills};
+use super::{placement::Candidate, rebalance::ClusterUsage};
 
-/// Time from the end of one search to the next, if the nodes stay the same. The result can change in the meantime, for
-/// example because a chunk was repaired while a rack was away.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
-/// The search pauses while this many of the chunks that it has found wait to be moved. Limits memory.
+/// Interval between scans if the nodes do not change. The result can still change, for example if a
+/// chunk was repaired while a rack was down.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
+/// The scan pauses while this many misplaced chunks are waiting to be moved.
 const FOUND_MAX: usize = 1024;
 
-/// The nodes in service, and where copies can go.
+/// The nodes in service, indexed by rack.
 #[derive(Debug)]
-pub struct Places<'a> {
+pub struct Topology<'a> {
     candidates: &'a [Candidate],
-    /// For each candidate, how many nodes are emptier.
+    /// For each candidate, the number of emptier nodes.
     ranks: Vec<usize>,
-    /// For each rack, the candidates that can take a copy, emptiest first. Most racks are decided by their first node,
-    /// so that looking at a chunk does not take longer in a cluster with many nodes.
+    /// For each rack, the candidates that can accept a replica, emptiest first. The first node
+    /// usually decides, so the cost per chunk does not grow with the number of nodes.
     racks: Vec<Vec<usize>>,
 }
 
-impl<'a> Places<'a> {
-    /// `candidates` must be sorted by number. `can_take` tells whether a node that is alive can take a copy.
+impl<'a> Topology<'a> {
+    /// Builds the index. `candidates` must be sorted by id. The predicate returns whether a live
+    /// node can accept a replica.
     #[must_use]
     pub fn new(
         candidates: &'a [Candidate],
-        fills: &Fills,
-        can_take: impl Fn(&Candidate) -> bool,
+        usage: &ClusterUsage,
+        can_accept: impl Fn(&Candidate) -> bool,
     ) -> Self {
         let mut ranks = vec![usize::MAX; candidates.len()];
         let mut racks: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        for (rank, node) in fills.emptiest_first().into_iter().enumerate() {
+        for (rank, node) in usage.emptiest_first().into_iter().enumerate() {
             let Ok(at) = candidates.binary_search_by_key(&node, |c| c.id) else {
                 continue;
             };
             ranks[at] = rank;
-            if candidates[at].state == NodeState::Alive && can_take(&candidates[at]) {
+            if candidates[at].state == NodeState::Alive && can_accept(&candidates[at]) {
                 racks.entry(&candidates[at].rack).or_default().push(at);
             }
         }
@@ -60,15 +62,15 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// The move (from, to) that spreads the copies of a chunk best; `None` if none spreads them better than now. Copies
-    /// on dead nodes do not count.
+    /// Returns the move (from, to) that best improves the spread of a chunk's replicas; `None` if
+    /// no move improves it. Replicas on dead nodes are ignored.
     #[must_use]
-    pub fn better(&self, holders: &[NodeId]) -> Option<(NodeId, NodeId)> {
+    pub fn improving_move(&self, holders: &[NodeId]) -> Option<(NodeId, NodeId)> {
         let at = |id: &NodeId| self.candidates.binary_search_by_key(id, |c| c.id).ok();
         let is_there = |at: &usize| !self.candidates[*at].is_gone();
         let held: Vec<usize> = holders.iter().filter_map(at).filter(is_there).collect();
         let moves = held.iter().filter_map(|from| {
-            let now = self.nearness(*from, *from, &held);
+            let now = self.shared_domains(*from, *from, &held);
             if now == 0 {
                 return None;
             }
@@ -92,7 +94,8 @@ impl<'a> Places<'a> {
             .map(|(.., from, to)| (self.candidates[from].id, self.candidates[to].id))
     }
 
-    /// The best node of a rack for the copy on `from`: its nearness to the other copies, its rank and its index.
+    /// Returns the best node in a rack for the replica on `from`, as (shared failure domains, rank,
+    /// index).
     fn best_in(
         &self,
         rack: &[usize],
@@ -106,7 +109,7 @@ impl<'a> Places<'a> {
             .count();
         let mut best: Option<(usize, usize, usize)> = None;
         for at in rack.iter().copied().filter(|at| !held.contains(at)) {
-            let nearness = self.nearness(at, from, held);
+            let nearness = self.shared_domains(at, from, held);
             if best.is_none_or(|(known, ..)| nearness < known) {
                 best = Some((nearness, self.ranks[at], at));
             }
@@ -117,57 +120,58 @@ impl<'a> Places<'a> {
         best
     }
 
-    /// How near `node` is to the copies that are left without the one on `from`.
-    fn nearness(&self, node: usize, from: usize, held: &[usize]) -> usize {
+    /// Returns the failure domains that `node` shares with the replicas other than the one on
+    /// `from`.
+    fn shared_domains(&self, node: usize, from: usize, held: &[usize]) -> usize {
         let others = held.iter().filter(|other| **other != from);
         others
-            .map(|other| self.candidates[node].nearness(&self.candidates[*other]))
+            .map(|other| self.candidates[node].shared_domains(&self.candidates[*other]))
             .sum()
     }
 }
 
-/// Result of a search through all chunks.
+/// Result of a complete scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count {
-    /// Chunks whose copies are closer together than they need to be.
+pub struct MisplacedCount {
+    /// Number of misplaced chunks.
     pub chunks: u64,
-    /// When the search ended, nanoseconds since the Unix epoch.
+    /// When the scan ended, in nanoseconds since the Unix epoch.
     pub at_ns: i64,
 }
 
-/// What matters about a node for the spread of copies.
-type Position = (NodeId, NodeState, String, String);
+/// The properties of a node that affect spread: id, state, rack and host.
+type NodeLocation = (NodeId, NodeState, String, String);
 
-/// A search in progress.
+/// A scan in progress.
 #[derive(Clone, Copy, Debug, Default)]
-struct Search {
-    /// The last chunk looked at.
+struct AuditScan {
+    /// The last chunk scanned.
     last: Option<ChunkId>,
-    /// Badly spread chunks so far.
+    /// Misplaced chunks found so far.
     chunks: u64,
 }
 
-/// The repeated search through all chunks.
+/// The recurring scan of all chunks.
 #[derive(Debug, Default)]
-pub struct Survey {
-    search: Option<Search>,
-    /// The result of the last complete search, and when it ended.
-    result: Option<(Count, Instant)>,
-    /// The nodes when the last search began.
-    nodes: Vec<Position>,
+pub struct PlacementAudit {
+    scan: Option<AuditScan>,
+    /// The result of the last complete scan, and when it ended.
+    result: Option<(MisplacedCount, Instant)>,
+    /// The nodes when the last scan began.
+    nodes: Vec<NodeLocation>,
     /// Whether the nodes have changed since then.
     is_outdated: bool,
-    /// Start of the rebalance that runs.
+    /// Start time of the running rebalance.
     rebalance_ns: Option<i64>,
-    /// Whether that rebalance has nothing to spread, according to a search through all chunks.
+    /// Whether a complete scan during that rebalance found no misplaced chunk.
     is_done: bool,
-    /// Badly spread chunks that the rebalance still has to look at.
+    /// Misplaced chunks that the rebalance has yet to process.
     found: VecDeque<ChunkId>,
 }
 
-impl Survey {
-    /// Begins a search if one is due. Returns whether more chunks should be looked at now. `rebalance_ns` is the start
-    /// of the rebalance, if one is running.
+impl PlacementAudit {
+    /// Starts a scan if one is due. Returns whether the caller should scan more chunks now.
+    /// `rebalance_ns` is the start time of the running rebalance, if any.
     pub fn resume(
         &mut self,
         candidates: &[Candidate],
@@ -175,18 +179,18 @@ impl Survey {
         now: Instant,
     ) -> bool {
         let position = |c: &Candidate| (c.id, c.state, c.rack.clone(), c.host.clone());
-        let nodes: Vec<Position> = candidates.iter().map(position).collect();
+        let nodes: Vec<NodeLocation> = candidates.iter().map(position).collect();
         self.is_outdated = nodes != self.nodes;
         if self.rebalance_ns != rebalance_ns {
             self.rebalance_ns = rebalance_ns;
             self.found.clear();
-            // A rebalance does not rely on what was found before it began.
-            self.search = self.search.filter(|_| rebalance_ns.is_none());
+            // A rebalance does not rely on results from before it began.
+            self.scan = self.scan.filter(|_| rebalance_ns.is_none());
             self.is_done = false;
         }
         self.is_done &= !self.is_outdated;
-        if self.search.is_none() {
-            let is_old = |ended: Instant| now.saturating_duration_since(ended) >= SEARCH_INTERVAL;
+        if self.scan.is_none() {
+            let is_old = |ended: Instant| now.saturating_duration_since(ended) >= AUDIT_INTERVAL;
             let is_due = self.is_outdated
                 || (rebalance_ns.is_some() && !self.is_done)
                 || self.result.is_none_or(|(_, ended)| is_old(ended));
@@ -195,20 +199,20 @@ impl Survey {
             }
             self.nodes = nodes;
             self.is_outdated = false;
-            self.search = Some(Search::default());
+            self.scan = Some(AuditScan::default());
         }
         self.found.len() < FOUND_MAX
     }
 
-    /// The chunk after which the search continues; `None` for the beginning.
+    /// Returns the chunk after which the scan resumes; `None` for the beginning.
     #[must_use]
     pub fn last(&self) -> Option<ChunkId> {
-        self.search.and_then(|search| search.last)
+        self.scan.and_then(|search| search.last)
     }
 
-    /// A chunk is badly spread.
-    pub fn note(&mut self, chunk: ChunkId) {
-        let Some(search) = &mut self.search else {
+    /// Records a misplaced chunk.
+    pub fn record_misplaced(&mut self, chunk: ChunkId) {
+        let Some(search) = &mut self.scan else {
             return;
         };
         search.chunks += 1;
@@ -218,20 +222,20 @@ impl Survey {
         }
     }
 
-    /// Interrupts the search after `last`.
+    /// Suspends the scan after `last`.
     pub fn pause(&mut self, last: Option<ChunkId>) {
-        if let Some(search) = &mut self.search {
+        if let Some(search) = &mut self.scan {
             search.last = last;
         }
     }
 
-    /// The search has reached the last chunk.
+    /// Completes the scan.
     pub fn end(&mut self, now_ns: i64, now: Instant) {
-        let Some(Search { chunks, .. }) = self.search.take() else {
+        let Some(AuditScan { chunks, .. }) = self.scan.take() else {
             return;
         };
         self.result = Some((
-            Count {
+            MisplacedCount {
                 chunks,
                 at_ns: now_ns,
             },
@@ -240,20 +244,20 @@ impl Survey {
         self.is_done = self.rebalance_ns.is_some() && chunks == 0 && !self.is_outdated;
     }
 
-    /// Takes the next chunk for the rebalance to spread.
+    /// Takes the next misplaced chunk for the rebalance.
     pub fn take_found(&mut self) -> Option<ChunkId> {
         self.found.pop_front()
     }
 
-    /// Whether the running rebalance has nothing left to spread.
+    /// Returns whether the running rebalance has no misplaced chunks left.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// The result of the last complete search.
+    /// Returns the result of the last complete scan.
     #[must_use]
-    pub fn count(&self) -> Option<Count> {
+    pub fn count(&self) -> Option<MisplacedCount> {
         self.result.map(|(count, _)| count)
     }
 }

@@ -1,19 +1,4 @@
-//! Decides which surplus copy is deleted, and when. Pure.
-//!
-//! ```text
-//!   over-replicated chunk (index of the state), its nodes stable for the grace time
-//!     │ the worst-placed copy is chosen
-//!     ▼
-//!   the nodes of all other copies are asked ── each reads its copy and checks every block ──► confirmed
-//!     │ as many as wanted have confirmed within the time
-//!     ▼
-//!   the copy is removed from the record ──► the node is told to delete it, while that many others are alive
-//! ```
-//!
-//! Deleting is the only step that cannot be undone, so nothing that was known before counts: neither the record nor an
-//! inventory, only what the nodes have read after the decision. All of this is soft state. If the leader is lost before
-//! the record changes, nothing has happened. If it is lost afterwards, the node's next inventory finds the copy, the
-//! copy counts again, and the next leader starts over.
+//! Chooses which excess replica to delete, and tracks the verification of the others. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,59 +9,61 @@ use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 
 use super::placement::{self, Candidate};
 
-/// Most chunks being trimmed. Each of them costs its other nodes a read, so more would only delay all of them.
+/// Maximum number of trims in progress. Each costs a read on the other nodes, so more would only
+/// delay all of them.
 const TRIMS_MAX: usize = 1024;
-/// Most chunks that one answer asks a node to confirm.
-const CHUNKS_PER_ANSWER_MAX: usize = 64;
-/// How long the other nodes have to confirm. After that the trim starts over, perhaps with another choice.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of verification requests in one heartbeat response.
+const REQUESTS_PER_RESPONSE_MAX: usize = 64;
+/// Time for the other nodes to verify their replicas. After that the trim starts over, possibly
+/// with another victim.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How dispensable a copy is. The one with the highest value is deleted. The order of the fields is the policy.
+/// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Burden {
-    /// How near it is to the other copies, by [`Candidate::nearness`].
-    pub nearness: usize,
+pub struct TrimScore {
+    /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
+    pub shared_domains: usize,
     /// Whether its node recently failed or is flapping.
-    pub fails: bool,
-    /// Used part of the node's capacity, in thousandths.
-    pub fill: u64,
-    /// Number of the node: the newer node loses its copy.
+    pub recently_failed: bool,
+    /// Utilization of the node, in thousandths.
+    pub utilization: u64,
+    /// Tie-breaker: the newer node loses its replica.
     pub id: NodeId,
 }
 
-/// One chunk whose other copies are being confirmed.
+/// A chunk whose remaining replicas are being verified.
 #[derive(Clone, Debug)]
-struct Trim {
+struct PendingTrim {
     victim: NodeId,
     others: Replicas,
-    confirmed: BTreeSet<NodeId>,
+    verified: BTreeSet<NodeId>,
     wanted: usize,
     since: Instant,
 }
 
-/// A copy that may be deleted now.
+/// An excess replica whose peers have been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ready {
+pub struct VerifiedTrim {
     /// The chunk.
     pub chunk: ChunkId,
-    /// The node whose copy is deleted.
+    /// The node whose replica is deleted.
     pub victim: NodeId,
-    /// The nodes that have read and confirmed their copies.
-    pub confirmed: Replicas,
+    /// The nodes that have verified their replicas.
+    pub verified: Replicas,
 }
 
-/// Chunks whose other copies are being confirmed.
+/// Trims whose remaining replicas are being verified.
 #[derive(Debug, Default)]
-pub struct Trimmer {
-    trims: BTreeMap<ChunkId, Trim>,
-    asked: BTreeSet<(NodeId, ChunkId)>,
+pub struct TrimPlanner {
+    trims: BTreeMap<ChunkId, PendingTrim>,
+    requested: BTreeSet<(NodeId, ChunkId)>,
     /// Where the last round stopped among the over-replicated chunks.
     pub cursor: Option<ChunkId>,
 }
 
-/// Chooses the copy to delete: the worst-placed one, if at least `wanted` others are left on live nodes that stay.
-/// `None` if there is none. Copies on nodes that are being emptied do not count and are kept until their node goes:
-/// until then they can be read, and they count again if the node stays after all.
+/// Chooses the worst-placed replica for deletion, provided that at least `wanted` others remain on
+/// live nodes in service. Replicas on draining nodes neither count nor are chosen: they stay
+/// readable until the node is removed, and count again if the drain is cancelled.
 #[must_use]
 pub fn victim(holders: &[NodeId], candidates: &[Candidate], wanted: usize) -> Option<NodeId> {
     let holders: Vec<&Candidate> = holders
@@ -85,41 +72,41 @@ pub fn victim(holders: &[NodeId], candidates: &[Candidate], wanted: usize) -> Op
         .collect();
     let stays = |c: &Candidate| c.state == NodeState::Alive;
     let staying = holders.iter().filter(|c| stays(c)).count();
-    let burden = |c: &Candidate| Burden {
-        nearness: holders
+    let score = |c: &Candidate| TrimScore {
+        shared_domains: holders
             .iter()
             .filter(|o| o.id != c.id && stays(o))
-            .map(|o| c.nearness(o))
+            .map(|o| c.shared_domains(o))
             .sum(),
-        fails: c.recently_failed,
-        fill: c.used_bytes.saturating_mul(1000) / c.capacity_bytes.max(1),
+        recently_failed: c.recently_failed,
+        utilization: c.used_bytes.saturating_mul(1000) / c.capacity_bytes.max(1),
         id: c.id,
     };
     holders
         .iter()
-        // A suspect or dead node cannot be told to delete.
+        // A suspect or dead node cannot execute a deletion.
         .filter(|c| stays(c) && staying > wanted)
-        .map(|c| burden(c))
+        .map(|c| score(c))
         .max()
-        .map(|burden| burden.id)
+        .map(|score| score.id)
 }
 
-impl Trimmer {
+impl TrimPlanner {
     /// Whether another chunk may be trimmed.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.trims.len() < TRIMS_MAX
     }
 
-    /// Chunks whose other copies are being confirmed.
+    /// Trims whose remaining replicas are being verified.
     #[must_use]
     pub fn active(&self) -> usize {
         self.trims.len()
     }
 
-    /// Looks at an over-replicated chunk, and starts to trim it if one of its copies can go: the one on `moved_from` if
-    /// possible, otherwise the worst-placed one.
-    pub fn consider(
+    /// Starts to trim an over-replicated chunk if a replica can be deleted: the one on `moved_from`
+    /// if possible, otherwise the worst-placed one. Returns whether a trim was started.
+    pub fn start(
         &mut self,
         chunk: ChunkId,
         holders: &[NodeId],
@@ -128,7 +115,7 @@ impl Trimmer {
         now: Instant,
         moved_from: Option<NodeId>,
     ) -> bool {
-        if self.trims.contains_key(&chunk) || !self.has_room() {
+        if self.trims.contains_key(&chunk) || !self.has_capacity() {
             return false;
         }
         let Some(worst) = victim(holders, candidates, wanted) else {
@@ -140,21 +127,21 @@ impl Trimmer {
             is_there && holders.contains(id)
         };
         let victim = moved_from.filter(can_go).unwrap_or(worst);
-        let is_sure = |id: &NodeId| {
+        let is_alive = |id: &NodeId| {
             placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
         };
         let others: Replicas = holders
             .iter()
             .copied()
-            .filter(|id| *id != victim && is_sure(id))
+            .filter(|id| *id != victim && is_alive(id))
             .collect();
-        self.asked.extend(others.iter().map(|node| (*node, chunk)));
+        self.requested.extend(others.iter().map(|node| (*node, chunk)));
         self.trims.insert(
             chunk,
-            Trim {
+            PendingTrim {
                 victim,
                 others,
-                confirmed: BTreeSet::new(),
+                verified: BTreeSet::new(),
                 wanted,
                 since: now,
             },
@@ -162,71 +149,72 @@ impl Trimmer {
         true
     }
 
-    /// The copies that `node` should confirm. It is asked again with every answer until it does.
+    /// Returns the replicas that `node` should verify. The request is repeated in every heartbeat
+    /// response until it does.
     #[must_use]
-    pub fn asks(&self, node: NodeId) -> Vec<ChunkId> {
+    pub fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
         let of_node = (node, ChunkId([0; 32]))..=(node, ChunkId([0xff; 32]));
-        self.asked
+        self.requested
             .range(of_node)
-            .take(CHUNKS_PER_ANSWER_MAX)
+            .take(REQUESTS_PER_RESPONSE_MAX)
             .map(|(_, chunk)| *chunk)
             .collect()
     }
 
-    /// `node` has read and checked its copies of `chunks`. Returns the copies that may be deleted now, and forgets
-    /// their trims.
-    pub fn confirmed(&mut self, node: NodeId, chunks: &[ChunkId]) -> Vec<Ready> {
+    /// Records that `node` has verified its replicas of `chunks`. Removes and returns the trims
+    /// that are now fully verified.
+    pub fn verified(&mut self, node: NodeId, chunks: &[ChunkId]) -> Vec<VerifiedTrim> {
         let mut ready = Vec::new();
         for chunk in chunks {
-            if !self.asked.remove(&(node, *chunk)) {
+            if !self.requested.remove(&(node, *chunk)) {
                 continue;
             }
             let Some(trim) = self.trims.get_mut(chunk) else {
                 continue;
             };
-            trim.confirmed.insert(node);
-            if trim.confirmed.len() >= trim.wanted
-                && let Some(trim) = self.forget(*chunk)
+            trim.verified.insert(node);
+            if trim.verified.len() >= trim.wanted
+                && let Some(trim) = self.cancel(*chunk)
             {
-                let confirmed = trim.confirmed.into_iter().collect();
-                ready.push(Ready {
+                let verified = trim.verified.into_iter().collect();
+                ready.push(VerifiedTrim {
                     chunk: *chunk,
                     victim: trim.victim,
-                    confirmed,
+                    verified,
                 });
             }
         }
         ready
     }
 
-    /// Stops trimming `chunks`: a copy of each was lost or is bad, so the choice is no longer valid.
-    pub fn forget_all(&mut self, chunks: &[ChunkId]) {
+    /// Cancels the trims of `chunks`, because each has lost a replica.
+    pub fn cancel_all(&mut self, chunks: &[ChunkId]) {
         for chunk in chunks {
-            self.forget(*chunk);
+            self.cancel(*chunk);
         }
     }
 
-    /// Forgets trims that took too long, or that depend on a node that is no longer alive.
+    /// Cancels trims that have timed out or depend on a node that is no longer alive.
     pub fn expire(&mut self, candidates: &[Candidate], now: Instant) {
-        let is_sure = |id: &NodeId| {
+        let is_alive = |id: &NodeId| {
             placement::find(candidates, *id).is_some_and(|c| c.state == NodeState::Alive)
         };
         let over: Vec<ChunkId> = self
             .trims
             .iter()
             .filter(|(_, trim)| {
-                now.saturating_duration_since(trim.since) > CONFIRM_TIMEOUT
-                    || !trim.others.iter().all(is_sure)
+                now.saturating_duration_since(trim.since) > VERIFY_TIMEOUT
+                    || !trim.others.iter().all(is_alive)
             })
             .map(|(chunk, _)| *chunk)
             .collect();
-        self.forget_all(&over);
+        self.cancel_all(&over);
     }
 
-    fn forget(&mut self, chunk: ChunkId) -> Option<Trim> {
+    fn cancel(&mut self, chunk: ChunkId) -> Option<PendingTrim> {
         let trim = self.trims.remove(&chunk)?;
         for node in &trim.others {
-            self.asked.remove(&(*node, chunk));
+            self.requested.remove(&(*node, chunk));
         }
         Some(trim)
     }
@@ -264,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_placed_copy_goes() {
+    fn worst_placed_replica_is_victim() {
         let mut nodes = [
             node(1, Alive, "a", 10),
             node(2, Alive, "b", 900),
@@ -275,7 +263,7 @@ mod tests {
         assert_eq!(
             victim(&all, &nodes, 3),
             Some(NodeId(4)),
-            "of the doubled domain, the fuller one"
+            "the fuller node of the shared rack"
         );
         nodes[3].rack = "d".into();
         assert_eq!(victim(&all, &nodes, 3), Some(NodeId(2)), "the fullest");
@@ -283,14 +271,14 @@ mod tests {
         assert_eq!(
             victim(&all, &nodes, 3),
             None,
-            "what is on a draining node is none too many"
+            "a replica on a draining node is not excess"
         );
         assert_eq!(victim(&all, &nodes, 2), Some(NodeId(2)));
         nodes[0].state = Suspect;
         assert_eq!(
             victim(&all, &nodes, 2),
             None,
-            "only one would surely be left"
+            "only one readable replica would remain"
         );
         assert_eq!(victim(&ids(&[2, 3, 4]), &nodes, 2), None);
         nodes[0].state = Dead;
@@ -298,71 +286,71 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_before_enough_others_have_confirmed() {
+    fn trim_waits_for_verification_of_other_replicas() {
         let nodes = [1, 2, 3, 4].map(|id| node(id, Alive, "", u64::from(id)));
         let now = Instant::now();
-        let mut trimmer = Trimmer::default();
-        assert!(trimmer.consider(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None));
+        let mut trimmer = TrimPlanner::default();
+        assert!(trimmer.start(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None));
         assert!(
-            !trimmer.consider(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None),
+            !trimmer.start(chunk(1), &ids(&[1, 2, 3, 4]), &nodes, 3, now, None),
             "once"
         );
         assert!(
-            trimmer.asks(NodeId(4)).is_empty(),
+            trimmer.requests_for(NodeId(4)).is_empty(),
             "the victim is not asked"
         );
-        assert_eq!(trimmer.asks(NodeId(1)), [chunk(1)]);
+        assert_eq!(trimmer.requests_for(NodeId(1)), [chunk(1)]);
         assert!(
-            trimmer.confirmed(NodeId(4), &[chunk(1)]).is_empty(),
-            "nobody asked it"
+            trimmer.verified(NodeId(4), &[chunk(1)]).is_empty(),
+            "unsolicited verification"
         );
         for n in [1, 1, 2] {
             assert!(
                 trimmer
-                    .confirmed(NodeId(n), &[chunk(1), chunk(9)])
+                    .verified(NodeId(n), &[chunk(1), chunk(9)])
                     .is_empty()
             );
         }
-        let ready = trimmer.confirmed(NodeId(3), &[chunk(1)]);
+        let ready = trimmer.verified(NodeId(3), &[chunk(1)]);
         let [
-            Ready {
-                victim, confirmed, ..
+            VerifiedTrim {
+                victim, verified, ..
             },
         ] = &ready[..]
         else {
             panic!("{ready:?}")
         };
-        assert_eq!((*victim, &confirmed[..]), (NodeId(4), &ids(&[1, 2, 3])[..]));
-        assert_eq!((trimmer.active(), trimmer.asked.len()), (0, 0));
+        assert_eq!((*victim, &verified[..]), (NodeId(4), &ids(&[1, 2, 3])[..]));
+        assert_eq!((trimmer.active(), trimmer.requested.len()), (0, 0));
     }
 
     #[test]
-    fn what_changed_meanwhile_is_begun_anew() {
+    fn trim_is_cancelled_by_timeout_failure_or_loss() {
         let mut nodes = [1, 2, 3, 4].map(|id| node(id, Alive, "", 0));
         let now = Instant::now();
-        let mut trimmer = Trimmer::default();
+        let mut trimmer = TrimPlanner::default();
         let all = ids(&[1, 2, 3, 4]);
-        assert!(trimmer.consider(chunk(1), &all, &nodes, 3, now, None));
-        trimmer.confirmed(NodeId(1), &[chunk(1)]);
-        trimmer.expire(&nodes, now + CONFIRM_TIMEOUT + Duration::from_secs(1));
-        assert_eq!(trimmer.active(), 0, "too late");
-        assert!(trimmer.consider(chunk(1), &all, &nodes, 3, now, None));
+        assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
+        trimmer.verified(NodeId(1), &[chunk(1)]);
+        trimmer.expire(&nodes, now + VERIFY_TIMEOUT + Duration::from_secs(1));
+        assert_eq!(trimmer.active(), 0, "timed out");
+        assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
         nodes[1].state = Suspect;
         trimmer.expire(&nodes, now);
         assert_eq!(trimmer.active(), 0, "one of the others may be gone");
         nodes[1].state = Alive;
-        assert!(trimmer.consider(chunk(1), &all, &nodes, 3, now, None));
-        trimmer.forget_all(&[chunk(1), chunk(2)]);
+        assert!(trimmer.start(chunk(1), &all, &nodes, 3, now, None));
+        trimmer.cancel_all(&[chunk(1), chunk(2)]);
         assert_eq!(
-            (trimmer.active(), trimmer.asked.len()),
+            (trimmer.active(), trimmer.requested.len()),
             (0, 0),
-            "a copy was lost"
+            "a replica was lost"
         );
     }
 
     proptest! {
         #[test]
-        fn never_fewer_than_wanted_sure_copies_are_left(
+        fn trim_leaves_target_number_of_live_replicas(
             states in proptest::collection::vec(0..5u8, 1..7),
             racks in proptest::collection::vec(0..3u8, 7),
             fills in proptest::collection::vec(0..1000u64, 7),

@@ -18,7 +18,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::Health};
+use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::NodeLiveness};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -39,7 +39,7 @@ pub enum Action {
     Drain,
     /// Cancel its drain, or take it back into service after one.
     Undrain,
-    /// Its drain is complete. Refused with `Stale` if chunks still depend on it.
+    /// Its drain is complete. Refused with `NodeStateConflict` if chunks still depend on it.
     FinishDrain,
     /// Start maintenance: it may be silent for a while without its copies being replaced.
     StartMaintenance {
@@ -48,7 +48,7 @@ pub enum Action {
     },
     /// End its maintenance.
     EndMaintenance {
-        /// Whether it ends because its time is over. Refused with `Stale` if the time is not over.
+        /// Whether it ends because its time is over. Refused with `NodeStateConflict` if the time is not over.
         expired: bool,
     },
     /// Remove it for good and forget all its copies.
@@ -99,7 +99,7 @@ enum Fate {
 /// The refusal, if it is not.
 pub fn check_decision(now_ns: i64, node: &Node, action: Action) -> Result<(), Refusal> {
     match action {
-        Action::Drain if node.health == Health::Dead && !node.is_leaving() => {
+        Action::Drain if node.health == NodeLiveness::Dead && !node.is_leaving() => {
             let message = "is dead: there is nothing to copy from it, and what it held is made again from other copies; \
                            remove it when nothing is lost by that";
             Err(refusal(node, message))
@@ -108,7 +108,7 @@ pub fn check_decision(now_ns: i64, node: &Node, action: Action) -> Result<(), Re
             node,
             "is being drained: `dfsctl node undrain` it first, or let it be",
         )),
-        Action::StartMaintenance { .. } if node.health == Health::Dead => Err(refusal(
+        Action::StartMaintenance { .. } if node.health == NodeLiveness::Dead => Err(refusal(
             node,
             "is dead, and its copies are being replaced already",
         )),
@@ -143,7 +143,7 @@ impl State {
                 match node.admin {
                     Admin::Maintenance { until_ns } if expired && now_ns < until_ns => {
                         return Err(Refusal::new(
-                            ErrorCode::Stale,
+                            ErrorCode::NodeStateConflict,
                             format!("maintenance of {} was prolonged", node.name),
                         ));
                     }
@@ -219,7 +219,7 @@ impl State {
             | Admin::Maintenance { .. }
             | Admin::Decommissioned => {
                 return Err(Refusal::new(
-                    ErrorCode::Stale,
+                    ErrorCode::NodeStateConflict,
                     format!("{} is not drained yet", node.name),
                 ));
             }
@@ -313,12 +313,12 @@ impl State {
                 endangered.chunks
             ));
         }
-        if node.health == Health::Dead && spare.chunks > 0 {
+        if node.health == NodeLiveness::Dead && spare.chunks > 0 {
             let n = spare.chunks;
             given_up.push(format!("the only other copies of {n} chunks that have one live copy left: wait for their repair, or bring it back"));
         }
         let lacking = to_copy.chunks.saturating_sub(lost.chunks + spare.chunks);
-        if node.health == Health::Dead && lacking > 0 {
+        if node.health == NodeLiveness::Dead && lacking > 0 {
             given_up.push(format!(
                 "copies that {lacking} chunks still lack elsewhere: wait for their repair, or bring it back"
             ));
@@ -327,11 +327,11 @@ impl State {
             return Some(format!("holds {}", given_up.join(", and ")));
         }
         match (node.health, node.is_leaving()) {
-            (Health::Dead, _) => None,
-            (Health::Alive | Health::Suspect, false) => {
+            (NodeLiveness::Dead, _) => None,
+            (NodeLiveness::Alive | NodeLiveness::Suspect, false) => {
                 Some("is in service: drain it first".to_owned())
             }
-            (Health::Alive | Health::Suspect, true) => match self.rests(node.id).chunks {
+            (NodeLiveness::Alive | NodeLiveness::Suspect, true) => match self.rests(node.id).chunks {
                 0 => None,
                 n => Some(format!(
                     "is not drained yet: {n} chunks have too few copies elsewhere"
@@ -417,7 +417,7 @@ impl State {
             .filter(|node| **node != id)
             .filter_map(|node| self.node(*node))
         {
-            if node.health == Health::Alive && node.share() != Share::Lost {
+            if node.health == NodeLiveness::Alive && node.share() != Share::Lost {
                 others.live += 1;
                 others.counted += u32::from(node.share() == Share::Counted);
             }

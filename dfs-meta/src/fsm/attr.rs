@@ -95,7 +95,7 @@ impl Inode {
     /// Changes attributes at `now_ns`.
     pub(super) fn set(&mut self, now_ns: i64, set: &SetAttr) {
         let told = match set.mtime {
-            Some(SetTime::Told { changed_ns, .. }) => Some(changed_ns),
+            Some(SetTime::Observed { ctime_ns: changed_ns, .. }) => Some(changed_ns),
             _ => None,
         };
         // If this time is not newer than the last change, the inode has been changed since then.

@@ -22,7 +22,7 @@ use dfs_common::{
     Attr, ChunkId, ClusterId, ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, SetAttr,
     Uuid,
     layout::{CHUNK_SIZE_DEFAULT, Replicas},
-    node::Health,
+    node::NodeLiveness,
 };
 use serde::{Deserialize, Serialize};
 
@@ -187,17 +187,17 @@ pub enum Command {
     DeregisterNode {
         /// The storage node.
         node: NodeId,
-        /// Of the process that stops. Refused with `Stale` if the node was started again in the meantime.
+        /// Of the process that stops. Refused with `NodeStateConflict` if the node was started again in the meantime.
         incarnation: u64,
     },
-    /// Sets the health that the failure detector decided on. Refused with `Stale` unless the current health is `from`.
+    /// Sets the health that the failure detector decided on. Refused with `NodeStateConflict` unless the current health is `from`.
     SetNodeHealth {
         /// The storage node.
         node: NodeId,
         /// The new health.
-        health: Health,
+        health: NodeLiveness,
         /// The health that the detector based its decision on.
-        from: Health,
+        from: NodeLiveness,
     },
     /// Finished uploads, reported by primaries. Returns [`Reply::Chunks`] with those that belong to no pending or
     /// published version.
@@ -497,7 +497,7 @@ pub enum Op {
         file_id: FileId,
     },
     /// Like `CommitFile`, but lists only what differs from the current version, and replaces nothing else. Refused with
-    /// `Stale` if the current version is not `base` and has not the new content already.
+    /// `VersionConflict` if the current version is not `base` and has not the new content already.
     CommitChanges {
         /// The pending version.
         file_id: FileId,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dfs_common::{
     ErrorCode, NodeId, Uuid,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 
 use super::{
@@ -36,7 +36,7 @@ impl State {
             .map(|node| (node.id, node.chunk_count))
             .collect();
         for (rival, copies) in rivals {
-            self.change_health(now_ns, rival, Health::Dead);
+            self.change_health(now_ns, rival, NodeLiveness::Dead);
             if known.is_none() {
                 self.event(
                     now_ns,
@@ -70,7 +70,7 @@ impl State {
             );
         }
         // The admin state does not change with a restart.
-        self.change_health(now_ns, id, Health::Alive);
+        self.change_health(now_ns, id, NodeLiveness::Alive);
         Ok(Reply::Node {
             node: id,
             created: known.is_none(),
@@ -149,7 +149,7 @@ impl State {
             rack: String::new(),
             capacity_bytes: 0,
             incarnation: 0,
-            health: Health::Dead,
+            health: NodeLiveness::Dead,
             since_ns: now_ns,
             chunk_count: 0,
             chunk_bytes: 0,
@@ -164,12 +164,12 @@ impl State {
         let node = self.existing_node(id)?;
         if node.incarnation != incarnation {
             return Err(Refusal::new(
-                ErrorCode::Stale,
+                ErrorCode::NodeStateConflict,
                 format!("node {id} was started again meanwhile"),
             ));
         }
-        if node.health == Health::Alive {
-            self.change_health(now_ns, id, Health::Suspect);
+        if node.health == NodeLiveness::Alive {
+            self.change_health(now_ns, id, NodeLiveness::Suspect);
         }
         Ok(Reply::Done)
     }
@@ -178,8 +178,8 @@ impl State {
         &mut self,
         now_ns: i64,
         id: NodeId,
-        health: Health,
-        from: Health,
+        health: NodeLiveness,
+        from: NodeLiveness,
     ) -> Outcome {
         let node = self.existing_node(id)?;
         if !node.is_member() {
@@ -190,7 +190,7 @@ impl State {
         }
         if node.health != from {
             return Err(Refusal::new(
-                ErrorCode::Stale,
+                ErrorCode::NodeStateConflict,
                 format!("node {id} is {}, not {from}", node.health),
             ));
         }
@@ -204,7 +204,7 @@ impl State {
         })
     }
 
-    fn change_health(&mut self, now_ns: i64, id: NodeId, health: Health) {
+    fn change_health(&mut self, now_ns: i64, id: NodeId, health: NodeLiveness) {
         let Some(from) = self.change_node(now_ns, id, |node| node.health = health) else {
             return;
         };
@@ -226,7 +226,7 @@ impl State {
             );
         }
         // The maintenance is over: the copies on a dead node are replaced.
-        if health == Health::Dead
+        if health == NodeLiveness::Dead
             && matches!(
                 self.node(id).map(|node| node.admin),
                 Some(Admin::Maintenance { .. })
@@ -308,8 +308,8 @@ impl State {
 /// or be in maintenance, and the new node has its name by mistake.
 fn may_replace(asked: &Registration<'_>, rival: &Node) -> bool {
     match rival.health {
-        Health::Alive => false,
-        Health::Suspect => rival.address == asked.address,
-        Health::Dead => true,
+        NodeLiveness::Alive => false,
+        NodeLiveness::Suspect => rival.address == asked.address,
+        NodeLiveness::Dead => true,
     }
 }

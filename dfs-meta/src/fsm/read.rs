@@ -261,9 +261,9 @@ impl State {
     /// Layout of a version: current, in the trash, or garbage that has not been released.
     ///
     /// # Errors
-    /// `Stale` if the version does not exist (any more).
+    /// `VersionDeleted` if the version does not exist (any more).
     pub fn layout_of(&self, file_id: FileId) -> Result<FileLayout, ErrorCode> {
-        let version = self.versions.get(&file_id).ok_or(ErrorCode::Stale)?;
+        let version = self.versions.get(&file_id).ok_or(ErrorCode::VersionDeleted)?;
         let chunks = version
             .chunks
             .iter()

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_common::{
     ChunkId, FileId, FileKind, InodeId, NodeId, SessionId, Uuid,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -292,7 +292,7 @@ pub struct Node {
     /// Random number that identifies the run of its process.
     pub incarnation: u64,
     /// Its health according to the failure detector.
-    pub health: Health,
+    pub health: NodeLiveness,
     /// When [`Node::state`] last changed, in nanoseconds.
     pub since_ns: i64,
     /// Referenced chunks that it holds according to the records.
@@ -340,11 +340,11 @@ impl Node {
     pub fn state(&self) -> NodeState {
         match (self.admin, self.health) {
             (Admin::Decommissioned, _) => NodeState::Decommissioned,
-            (_, Health::Dead) => NodeState::Dead,
-            (_, Health::Suspect) => NodeState::Suspect,
-            (Admin::Draining | Admin::Drained, Health::Alive) => NodeState::Draining,
-            (Admin::Maintenance { .. }, Health::Alive) => NodeState::Maintenance,
-            (Admin::InService, Health::Alive) => NodeState::Alive,
+            (_, NodeLiveness::Dead) => NodeState::Dead,
+            (_, NodeLiveness::Suspect) => NodeState::Suspect,
+            (Admin::Draining | Admin::Drained, NodeLiveness::Alive) => NodeState::Draining,
+            (Admin::Maintenance { .. }, NodeLiveness::Alive) => NodeState::Maintenance,
+            (Admin::InService, NodeLiveness::Alive) => NodeState::Alive,
         }
     }
 
@@ -352,9 +352,9 @@ impl Node {
     #[must_use]
     pub fn share(&self) -> Share {
         match (self.admin, self.health) {
-            (Admin::Decommissioned, _) | (_, Health::Dead) => Share::Lost,
-            (Admin::Draining | Admin::Drained, Health::Alive | Health::Suspect) => Share::Leaving,
-            (Admin::InService | Admin::Maintenance { .. }, Health::Alive | Health::Suspect) => {
+            (Admin::Decommissioned, _) | (_, NodeLiveness::Dead) => Share::Lost,
+            (Admin::Draining | Admin::Drained, NodeLiveness::Alive | NodeLiveness::Suspect) => Share::Leaving,
+            (Admin::InService | Admin::Maintenance { .. }, NodeLiveness::Alive | NodeLiveness::Suspect) => {
                 Share::Counted
             }
         }

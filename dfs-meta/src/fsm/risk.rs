@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, NodeId, layout::Replicas, node::Health};
+use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeLiveness};
 
 use super::{
     record::{Chunk, Share},
@@ -198,7 +198,7 @@ impl State {
     #[must_use]
     pub fn has_silent_nodes(&self) -> bool {
         self.nodes()
-            .any(|node| node.health == Health::Suspect && node.share() != Share::Lost)
+            .any(|node| node.health == NodeLiveness::Suspect && node.share() != Share::Lost)
     }
 
     /// Like [`State::kept_risks`], but if currently silent nodes do not return. Visits every chunk on them.
@@ -208,7 +208,7 @@ impl State {
         let mut unreadable = 0;
         let is_silent = |node: &NodeId| {
             self.node(*node)
-                .is_some_and(|node| node.health == Health::Suspect)
+                .is_some_and(|node| node.health == NodeLiveness::Suspect)
         };
         for silent in self
             .nodes()

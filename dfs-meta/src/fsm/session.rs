@@ -87,7 +87,7 @@ impl State {
         if seq <= session.acked {
             let acked = session.acked;
             return Err(Refusal::new(
-                ErrorCode::Stale,
+                ErrorCode::AlreadyAcknowledged,
                 format!("seq {seq} of session {id}: acknowledged up to {acked}"),
             ));
         }

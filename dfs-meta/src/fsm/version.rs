@@ -233,7 +233,7 @@ impl State {
             .filter(|pending| pending.session == session)
             .ok_or_else(|| {
                 Refusal::new(
-                    ErrorCode::Stale,
+                    ErrorCode::NoWriteLease,
                     format!("session {session} is not writing {file_id}"),
                 )
             })
@@ -303,7 +303,7 @@ impl State {
                 "version {} is not the current one of inode {ino}",
                 changes.base
             );
-            Refusal::new(ErrorCode::Stale, message)
+            Refusal::new(ErrorCode::VersionConflict, message)
         };
         let base = (!changes.base.is_zero()).then_some(changes.base);
         let before = base.map(|id| {
@@ -374,7 +374,7 @@ impl State {
                 current
             }
             None => {
-                let id = file_id.publication(publications);
+                let id = file_id.commit_id(publications);
                 self.publish(now_ns, file_id, id, content);
                 id
             }
@@ -450,7 +450,7 @@ impl State {
             return;
         };
         // The writer's own previous publication is only an intermediate state, unless a backup refers to it.
-        let is_own = publications > 1 && replaced == file_id.publication(publications - 2);
+        let is_own = publications > 1 && replaced == file_id.commit_id(publications - 2);
         match self
             .origin(ino)
             .filter(|_| !is_own || self.is_in_backup(replaced))

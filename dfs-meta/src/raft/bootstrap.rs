@@ -1,42 +1,43 @@
-//! How a node becomes a member.
+//! Cluster formation and joining.
 //!
 //! ```text
 //!              no data                              data
 //!                 │                                   │
-//!        ask all peers: Hello                         │
-//!     a majority answers,   a peer knows              │
-//!     none knows a          a cluster                 │
+//!       handshake with all peers                      │
+//!     a majority responds,  a peer is in              │
+//!     none is in a          a cluster                 │
 //!     cluster               │                         │
 //!        │                  ▼                         │
-//!        │             Joining: filled, no vote       │
+//!        │             Joining: replicates, no vote   │
 //!        │                  │ caught up               │
 //!        ▼                  ▼                         ▼
 //!     Member  ◄─────────────┴─────────────────────► Member
 //! ```
 //!
-//! **Forming.** The node with the lowest id among the configured peers writes the membership; the others wait for it. A
-//! node that was started with `--join`, to be added to a cluster, never forms one.
+//! **Forming.** The configured peer with the lowest id writes the initial membership; the others
+//! wait for it. A node started with `--join` never forms a cluster.
 //!
-//! **Joining.** A node that is not in the membership waits until it is added (module `members`). It has promised
-//! nothing, but takes the same steps as a node that lost its data. Such a node has forgotten two kinds of promises: for
-//! whom it voted, and which entries it acknowledged. Its id is still in the membership, so it would count towards
-//! majorities. It recovers both as in the recovery protocol of Viewstamped Replication (Liskov and Cowling,
-//! "Viewstamped Replication Revisited", 2012, section 4.3):
+//! **Joining.** A node that is not in the membership waits until it is added (module `members`),
+//! and follows the same steps as a node that lost its data. A node that lost its data has forgotten
+//! its vote and the entries it acknowledged, but still counts towards quorums. It recovers both
+//! with the recovery protocol of Viewstamped Replication (Liskov and Cowling, "Viewstamped
+//! Replication Revisited", 2012, section 4.3):
 //!
-//! 1. It asks the *other* voters for the highest term that they know, until as many as make a majority have answered.
-//!    Every candidate that it may have voted for had told its term to one of them. The leader of the highest term must
-//!    be among them, confirmed by a quorum round.
-//! 2. It stores that leader's vote, so that it refuses older leaders, and starts to accept entries.
-//! 3. It neither votes nor stands for election until it has applied everything that the leader had in its log at that
-//!    time. This includes all entries that it had acknowledged before.
+//! 1. It asks the *other* voters for their term until a majority has responded. Any candidate that
+//!    it may have helped to elect has sent its term to one of them. The leader of the highest term
+//!    must be among them, confirmed by a quorum round.
+//! 2. It persists that leader's vote, so that it rejects older leaders, and starts accepting
+//!    entries.
+//! 3. It neither votes nor campaigns until it has applied everything that was in the leader's log
+//!    at that time, which includes all entries it acknowledged earlier.
 //!
-//! The data directory records that joining is not complete, so joining starts again after a crash.
+//! The identity file records that the join is incomplete, so the join restarts after a crash.
 
 use std::{sync::Arc, time::Duration};
 
 use dfs_common::{
     ClusterId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::{
     transport::check_address,
@@ -47,30 +48,30 @@ use openraft::{error::InitializeError, error::RaftError, storage::RaftLogStorage
 
 use super::{
     StartError,
-    core::{Core, Phase},
+    core::{RaftNodeState, Phase},
     data_dir::DataDir,
     identity, lease,
     network::Network,
-    prevote, proposer, rules,
+    prevote, proposer, feature_version,
     types::{Raft, Vote},
-    watcher::{self, Found},
+    leadership::{self, LogAtStartup},
 };
 use crate::fsm::Command;
 
-/// Pause between two rounds of Hello.
-const HELLO_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout of a Hello. It is answered from memory, and by a leader after a quorum round.
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between two handshake rounds.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout of a handshake. A leader runs a quorum round before it responds.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a leader checks whether its cluster has an id.
-const NAMING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Rounds of Hello between two log messages that say what the node is waiting for.
-const ROUNDS_PER_LINE: u32 = 50;
-/// How long to wait for the log to catch up before asking the leader again where its log ends.
+const INIT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of handshake rounds between two progress log messages.
+const ROUNDS_PER_LOG_MESSAGE: u32 = 50;
+/// How long to wait for the log to catch up before asking the leader for its last index again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state in which the data directory was found.
+/// The state of the data directory at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Origin {
+pub(crate) enum StartupState {
     /// There is no data.
     Fresh,
     /// The node had not finished joining, or its log is gone.
@@ -79,8 +80,8 @@ pub(crate) enum Origin {
     Established,
 }
 
-impl Origin {
-    /// `blank` means that there is neither a log nor a vote nor a snapshot.
+impl StartupState {
+    /// `blank` means that there is no log, vote or snapshot.
     pub(crate) fn of(dir: &DataDir, blank: bool) -> Self {
         match (dir.is_complete(), blank) {
             (true, true) if dir.cluster().is_some() => Self::Joining,
@@ -91,21 +92,21 @@ impl Origin {
     }
 }
 
-/// Starts the consensus node of a member that has data.
-pub(crate) async fn resume(core: &Arc<Core>) -> Result<(), StartError> {
+/// Starts Raft on an established member.
+pub(crate) async fn resume(core: &Arc<RaftNodeState>) -> Result<(), StartError> {
     start_raft(core).await?;
     become_member(core);
     core.tasks.spawn(identity::watch(core.clone()));
-    core.tasks.spawn(name_cluster(core.clone()));
+    core.tasks.spawn(init_cluster(core.clone()));
     Ok(())
 }
 
-/// Brings a node that has no data, or not all of it, into the cluster.
-pub(crate) async fn enter(core: Arc<Core>, origin: Origin) {
+/// Forms or joins a cluster on a node that has no data or incomplete data.
+pub(crate) async fn form_or_join(core: Arc<RaftNodeState>, origin: StartupState) {
     let entered = async {
         match origin {
-            Origin::Fresh if core.settings.join.is_empty() && form(&core).await? => {}
-            Origin::Fresh | Origin::Joining | Origin::Established => join(&core).await?,
+            StartupState::Fresh if core.settings.join.is_empty() && form(&core).await? => {}
+            StartupState::Fresh | StartupState::Joining | StartupState::Established => join(&core).await?,
         }
         Ok::<_, StartError>(())
     };
@@ -116,34 +117,35 @@ pub(crate) async fn enter(core: Arc<Core>, origin: Origin) {
     match entered {
         Ok(()) => {
             core.tasks.spawn(identity::watch(core.clone()));
-            name_cluster(core).await;
+            init_cluster(core).await;
         }
         Err(error) => core.fail(error.to_string()),
     }
 }
 
-/// As soon as no promise from before the start of this node can hold any more, records how long those hold that it makes
-/// now.
-async fn forget_promise(core: Arc<Core>) {
+/// Lowers the recorded leader lease to the configured one once all leases granted before the
+/// restart have expired.
+async fn lower_recorded_lease(core: Arc<RaftNodeState>) {
     tokio::select! {
         () = core.cancel.cancelled() => return,
         () = tokio::time::sleep_until(core.votes_from) => {}
     }
-    let silence = core.settings.vote_silence();
-    if core.dir.vote_silence() > silence
-        && let Err(error) = stamp(&core, move |dir| dir.set_vote_silence(silence)).await
+    let silence = core.settings.leader_lease();
+    if core.dir.leader_lease() > silence
+        && let Err(error) = update_identity(&core, move |dir| dir.set_leader_lease(silence)).await
     {
-        tracing::warn!(%error, "after its next start, this node will wait longer than necessary before it votes");
+        tracing::warn!(%error, "cannot update the recorded leader lease; after the next restart this node will wait \
+         longer than necessary before voting");
     }
 }
 
-fn become_member(core: &Arc<Core>) {
+fn become_member(core: &Arc<RaftNodeState>) {
     core.phase.send_replace(Phase::Member);
     core.tasks.spawn(prevote::keep(core.clone()));
-    core.tasks.spawn(forget_promise(core.clone()));
+    core.tasks.spawn(lower_recorded_lease(core.clone()));
 }
 
-async fn start_raft(core: &Arc<Core>) -> Result<Raft, StartError> {
+async fn start_raft(core: &Arc<RaftNodeState>) -> Result<Raft, StartError> {
     let config = core
         .settings
         .openraft()
@@ -156,7 +158,7 @@ async fn start_raft(core: &Arc<Core>) -> Result<Raft, StartError> {
         .await
         .map_err(|e| StartError::Raft(e.to_string()))?
         .unwrap_or_default();
-    let found = Found {
+    let found = LogAtStartup {
         term: vote.leader_id.term,
         last_index: core.log.last_index().unwrap_or(0),
     };
@@ -171,32 +173,32 @@ async fn start_raft(core: &Arc<Core>) -> Result<Raft, StartError> {
         Arc::new(config),
         network,
         core.log.clone(),
-        core.replica.clone(),
+        core.state_machine.clone(),
     )
     .await;
     let raft = raft.map_err(|e| StartError::Raft(e.to_string()))?;
     let raft = core.raft.get_or_init(|| raft).clone();
     core.tasks
-        .spawn(watcher::run(core.clone(), raft.clone(), found));
+        .spawn(leadership::run(core.clone(), raft.clone(), found));
     Ok(raft)
 }
 
-/// Waits until it is clear whether there is a cluster. Returns `true` if there was none and this node helped to form
-/// it.
-async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
+/// Waits until it is known whether a cluster exists. Returns `true` if none did and this node took
+/// part in forming it.
+async fn form(core: &Arc<RaftNodeState>) -> Result<bool, StartError> {
     let majority = core.settings.peers.len() / 2 + 1;
     let mut round = 0;
     loop {
-        let mut answers = hello_others(core).await;
-        if answers.iter().any(|(_, hello)| hello.initialized) {
+        let mut responses = handshake_others(core).await;
+        if responses.iter().any(|(_, hello)| hello.initialized) {
             return Ok(false);
         }
-        answers.retain(|(address, hello)| is_configured(core, address, hello));
-        if answers.len() + 1 >= majority {
+        responses.retain(|(address, hello)| is_configured(core, address, hello));
+        if responses.len() + 1 >= majority {
             break;
         }
-        if round % ROUNDS_PER_LINE == 0 {
-            let have = answers.len() + 1;
+        if round % ROUNDS_PER_LOG_MESSAGE == 0 {
+            let have = responses.len() + 1;
             tracing::info!(
                 have,
                 majority,
@@ -204,10 +206,10 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
             );
         }
         round += 1;
-        tokio::time::sleep(HELLO_INTERVAL).await;
+        tokio::time::sleep(HANDSHAKE_INTERVAL).await;
     }
-    stamp(core, |dir| dir.set_complete(true)).await?;
-    crash::point(Point::FormStamped);
+    update_identity(core, |dir| dir.set_complete(true)).await?;
+    failpoint::hit(Failpoint::BootstrapStarted);
     let raft = start_raft(core).await?;
     become_member(core);
     let me = core.settings.me.raft_id;
@@ -221,7 +223,7 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
         tracing::info!(
             first = first.name,
             address = first.address,
-            "the node with the lowest number forms the cluster"
+            "waiting for the node with the lowest id to form the cluster"
         );
     } else {
         tracing::info!(members = core.settings.peers.len(), "forming the cluster");
@@ -234,8 +236,8 @@ async fn form(core: &Arc<Core>) -> Result<bool, StartError> {
     Ok(true)
 }
 
-/// Whether the node that answered is the one that is configured at that address.
-fn is_configured(core: &Core, address: &str, hello: &HelloResponse) -> bool {
+/// Returns whether the responding node is the one configured at `address`.
+fn is_configured(core: &RaftNodeState, address: &str, hello: &HelloResponse) -> bool {
     let Some(peer) = core
         .settings
         .peers
@@ -256,45 +258,46 @@ fn is_configured(core: &Core, address: &str, hello: &HelloResponse) -> bool {
     expected
 }
 
-/// Receives data from the cluster, and makes this node a full member when it has caught up.
-async fn join(core: &Arc<Core>) -> Result<(), StartError> {
+/// Replicates the cluster's data and makes this node a full member once it has caught up.
+async fn join(core: &Arc<RaftNodeState>) -> Result<(), StartError> {
     tracing::info!(
-        "this node has no data, or only part of it: it joins after copying the rest from the others"
+        "this node has no data or incomplete data; it will join after catching up with the \
+         cluster"
     );
-    stamp(core, |dir| dir.set_complete(false)).await?;
-    crash::point(Point::JoinBegun);
+    update_identity(core, |dir| dir.set_complete(false)).await?;
+    failpoint::hit(Failpoint::JoinStarted);
     core.phase.send_replace(Phase::Joining);
     let mut round = 0;
     loop {
-        let answers = hello_others(core).await;
-        match recovered(core, &answers) {
+        let responses = handshake_others(core).await;
+        match find_recovery_leader(core, &responses) {
             Ok(leader) => {
                 if catch_up(core, leader).await? {
                     break;
                 }
             }
             Err(missing) => {
-                if round % ROUNDS_PER_LINE == 0 {
+                if round % ROUNDS_PER_LOG_MESSAGE == 0 {
                     tracing::info!("waiting to join: {missing}");
                 }
                 round += 1;
-                tokio::time::sleep(HELLO_INTERVAL).await;
+                tokio::time::sleep(HANDSHAKE_INTERVAL).await;
             }
         }
     }
-    crash::point(Point::JoinCaughtUp);
-    stamp(core, |dir| dir.set_complete(true)).await?;
+    failpoint::hit(Failpoint::JoinCaughtUp);
+    update_identity(core, |dir| dir.set_complete(true)).await?;
     become_member(core);
-    tracing::info!("this node has caught up and takes part");
+    tracing::info!("this node has caught up and is now a full member");
     Ok(())
 }
 
-/// Step 1 of joining. Returns the leader's answer, or what is missing.
-fn recovered<'a>(
-    core: &Core,
-    answers: &'a [(String, HelloResponse)],
+/// Step 1 of joining. Returns the leader's response, or the reason to keep waiting.
+fn find_recovery_leader<'a>(
+    core: &RaftNodeState,
+    responses: &'a [(String, HelloResponse)],
 ) -> Result<&'a HelloResponse, String> {
-    let initialized: Vec<_> = answers
+    let initialized: Vec<_> = responses
         .iter()
         .map(|(_, hello)| hello)
         .filter(|hello| hello.initialized)
@@ -307,7 +310,7 @@ fn recovered<'a>(
     if initialized.is_empty() {
         let asked: Vec<_> = core.addresses().into_iter().collect();
         return Err(format!(
-            "no member of a cluster answers at {}; name the present ones with --join",
+            "no cluster member responds at {}; list the current members with --join",
             asked.join(", ")
         ));
     }
@@ -326,9 +329,9 @@ fn recovered<'a>(
         .iter()
         .filter(|hello| voters.contains(&hello.raft_id))
         .count();
-    // A node that was never a member has made no promise.
+    // A node that was never a voter has no vote or acknowledgement to recover.
     if leader.member && have < needed {
-        return Err(format!("{have} of {needed} other members answer"));
+        return Err(format!("{have} of {needed} required members respond"));
     }
     if leader.cluster_id.is_empty() {
         return Err("the cluster has no id yet".into());
@@ -344,10 +347,10 @@ fn recovered<'a>(
 }
 
 /// Steps 2 and 3. Returns `false` if the node has not caught up yet and should ask the leader again.
-async fn catch_up(core: &Arc<Core>, leader: &HelloResponse) -> Result<bool, StartError> {
+async fn catch_up(core: &Arc<RaftNodeState>, leader: &HelloResponse) -> Result<bool, StartError> {
     if let Some(cluster) = ClusterId::from_slice(&leader.cluster_id) {
         adopt_cluster(core, cluster, leader.epoch, &leader.name).await?;
-        rules::check_peer(core, leader)?;
+        feature_version::check_peer(core, leader)?;
     }
     if core.raft.get().is_none() {
         let fail = |e: super::types::StorageError| StartError::Raft(e.to_string());
@@ -360,7 +363,7 @@ async fn catch_up(core: &Arc<Core>, leader: &HelloResponse) -> Result<bool, Star
             .is_none_or(|vote| vote < promised)
         {
             log.save_vote(&promised).await.map_err(fail)?;
-            crash::point(Point::JoinPromised);
+            failpoint::hit(Failpoint::JoinVoted);
         }
         start_raft(core).await?;
     }
@@ -377,7 +380,7 @@ async fn catch_up(core: &Arc<Core>, leader: &HelloResponse) -> Result<bool, Star
 }
 
 async fn adopt_cluster(
-    core: &Arc<Core>,
+    core: &Arc<RaftNodeState>,
     cluster: ClusterId,
     epoch: u64,
     witness: &str,
@@ -393,27 +396,27 @@ async fn adopt_cluster(
             .into());
     }
     if core.cluster.epoch() != epoch {
-        return Err(core.dir.former(epoch, witness.to_owned()).into());
+        return Err(core.dir.stale_epoch(epoch, witness.to_owned()).into());
     }
     if core.dir.cluster() != Some(cluster) {
-        stamp(core, move |dir| dir.set_cluster(cluster, epoch)).await?;
+        update_identity(core, move |dir| dir.set_cluster(cluster, epoch)).await?;
     }
     Ok(())
 }
 
-pub(super) async fn stamp(
-    core: &Core,
+pub(super) async fn update_identity(
+    core: &RaftNodeState,
     f: impl FnOnce(&DataDir) -> Result<(), super::DataDirError> + Send + 'static,
 ) -> Result<(), StartError> {
     let dir = core.dir.clone();
-    let stamped = dfs_proto::machine::spawn_blocking(move || f(&dir)).await;
+    let stamped = dfs_proto::sim_hooks::spawn_blocking(move || f(&dir)).await;
     stamped
         .map_err(|e| StartError::Raft(e.to_string()))?
         .map_err(StartError::DataDir)
 }
 
-/// What this node tells the others about itself.
-pub(super) fn hello(core: &Core) -> HelloRequest {
+/// Builds this node's handshake request.
+pub(super) fn hello(core: &RaftNodeState) -> HelloRequest {
     let me = &core.settings.me;
     HelloRequest {
         raft_id: me.raft_id,
@@ -427,13 +430,13 @@ pub(super) fn hello(core: &Core) -> HelloRequest {
             .unwrap_or_default(),
         epoch: core.cluster.epoch(),
         look: false,
-        process: core.process,
-        recorded: recorded(core),
+        process: core.incarnation,
+        recorded: recorded_address(core),
     }
 }
 
-/// The address that this node has in the membership that it knows; empty if it has none.
-pub(super) fn recorded(core: &Core) -> String {
+/// Returns this node's address in its own copy of the membership, or an empty string.
+pub(super) fn recorded_address(core: &RaftNodeState) -> String {
     let me = core.settings.me.raft_id;
     let membership = core
         .raft
@@ -449,42 +452,42 @@ pub(super) fn recorded(core: &Core) -> String {
         .unwrap_or_default()
 }
 
-/// Like [`hello_all`], but without processes that claim to be this node.
-async fn hello_others(core: &Core) -> Vec<(String, HelloResponse)> {
-    let mut answers = hello_all(core).await;
-    answers.retain(|(_, answer)| answer.raft_id != core.settings.me.raft_id);
-    answers
+/// Like [`handshake_all`], but ignores processes that claim this node's id.
+async fn handshake_others(core: &RaftNodeState) -> Vec<(String, HelloResponse)> {
+    let mut responses = handshake_all(core).await;
+    responses.retain(|(_, response)| response.raft_id != core.settings.me.raft_id);
+    responses
 }
 
-/// Sends a Hello to every known address. Returns the answers with their addresses, and remembers the members that they
-/// name.
-pub(super) async fn hello_all(core: &Core) -> Vec<(String, HelloResponse)> {
+/// Sends a handshake to every known address. Returns the responses with their addresses, and
+/// records the member addresses they list.
+pub(super) async fn handshake_all(core: &RaftNodeState) -> Vec<(String, HelloResponse)> {
     let asked = core.addresses().into_iter().map(|address| async move {
-        let answer = core
+        let response = core
             .peers
             .at(&address)
-            .hello(hello(core), HELLO_TIMEOUT)
+            .handshake(hello(core), HANDSHAKE_TIMEOUT)
             .await
             .ok()?;
-        // This may be an address of this node in another spelling.
-        let is_me = answer.raft_id == core.settings.me.raft_id && answer.process == core.process;
-        (!is_me).then_some((address, answer))
+        // The address may be an alias of this node.
+        let is_me = response.raft_id == core.settings.me.raft_id && response.process == core.incarnation;
+        (!is_me).then_some((address, response))
     });
-    let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    // A follower's list may be outdated, but it leads to a node that has a newer one.
-    let named = answers.iter().flat_map(|(_, hello)| &hello.members);
-    let mut known = core.named.lock();
+    let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    // A follower's list may be stale, but it leads to a node with a newer one.
+    let named = responses.iter().flat_map(|(_, hello)| &hello.members);
+    let mut known = core.discovered_addresses.lock();
     known.extend(
         named
             .filter(|member| check_address(&member.address).is_ok())
             .map(|member| member.address.clone()),
     );
     drop(known);
-    answers
+    responses
 }
 
-/// Proposes an id while this node leads a cluster that has none. The first proposal wins.
-async fn name_cluster(core: Arc<Core>) {
+/// Proposes a cluster id while this node leads a cluster that has none. The first proposal wins.
+async fn init_cluster(core: Arc<RaftNodeState>) {
     while core.cluster.get().is_none() {
         if let (Some(raft), true) = (core.raft.get(), lease::leading(&core).is_some()) {
             let retention_ns =
@@ -498,15 +501,15 @@ async fn name_cluster(core: Arc<Core>) {
             ];
             let named = tokio::select! {
                 () = core.cancel.cancelled() => return,
-                named = proposer::name_cluster(&core, raft, commands) => named,
+                named = proposer::init_cluster(&core, raft, commands) => named,
             };
             if let Err(error) = named {
-                tracing::info!(error, "naming the cluster is tried again");
+                tracing::info!(error, "cannot initialize the cluster; retrying");
             }
         }
         tokio::select! {
             () = core.cancel.cancelled() => return,
-            () = tokio::time::sleep(NAMING_CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(INIT_CHECK_INTERVAL) => {}
         }
     }
 }

@@ -1,24 +1,25 @@
-//! The cluster time: the leader's wall clock, but it never runs backwards and never stands still.
+//! Cluster time: the leader's wall clock, made strictly monotonic across leaders.
 //!
-//! If the leader's clock is behind the time of its predecessor's last entry, cluster time continues from there at half
-//! speed until the clock has caught up. So ages that are measured in cluster time (of garbage, or of content in the
-//! trash) grow under every leader, and the error of one wrong clock does not stay in the cluster forever.
+//! If the leader's clock is behind the timestamp of its predecessor's last entry, cluster time
+//! advances from that timestamp at half speed until the wall clock catches up. Ages measured in
+//! cluster time (of garbage and trash entries) therefore grow under every leader, and the error of
+//! one wrong clock eventually disappears.
 
 use dfs_common::clock::unix_now_ns;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The clock of one node.
+/// One node's source of cluster time.
 #[derive(Debug, Default)]
-pub(crate) struct Clock {
-    /// Set while the wall clock is behind: since when, and the cluster time at that moment.
+pub(crate) struct ClusterClock {
+    /// While the wall clock is behind: when slewing started, and the cluster time at that instant.
     behind: Mutex<Option<(Instant, i64)>>,
-    /// How far a test has set the wall clock ahead.
+    /// Offset that a test has added to the wall clock.
     #[cfg(test)]
     pub(super) ahead_ns: std::sync::atomic::AtomicI64,
 }
 
-impl Clock {
+impl ClusterClock {
     /// The cluster time in nanoseconds since the Unix epoch, at least `last_ns`.
     pub(crate) fn now_ns(&self, last_ns: i64) -> i64 {
         let wall_ns = unix_now_ns();
@@ -33,8 +34,8 @@ impl Clock {
             let passed = now.saturating_duration_since(since) / 2;
             base_ns.saturating_add(i64::try_from(passed.as_nanos()).unwrap_or(i64::MAX))
         });
-        // If another leader has served in the meantime, time goes on from its last entry. From where this node left off,
-        // it would stand still until it has caught up.
+        // If another node has led in the meantime, continue from its last entry. Continuing from
+        // this node's own base would stall cluster time.
         let is_left_behind = slow_ns.is_none_or(|slow_ns| slow_ns < last_ns);
         let last_ns = slow_ns.map_or(last_ns, |slow_ns| slow_ns.max(last_ns));
         if wall_ns >= last_ns {
@@ -57,8 +58,8 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
 
     #[test]
-    fn a_clock_that_is_behind_goes_on_slowly_until_it_has_caught_up() {
-        let clock = Clock::default();
+    fn slow_clock_slews_until_it_catches_up() {
+        let clock = ClusterClock::default();
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         assert_eq!(clock.at(1000 * SECOND, at(0), 0), 1000 * SECOND);
@@ -76,30 +77,30 @@ mod tests {
         assert_eq!(
             clock.at(1201 * SECOND, at(201), last),
             1201 * SECOND,
-            "from then on it is the wall clock again"
+            "cluster time follows the wall clock again"
         );
         assert_eq!(clock.at(1202 * SECOND, at(202), 0), 1202 * SECOND);
     }
 
     #[test]
-    fn a_clock_that_is_behind_goes_on_from_the_last_entry_of_each_leader() {
-        let clock = Clock::default();
+    fn slow_clock_continues_from_last_entry_of_each_leader() {
+        let clock = ClusterClock::default();
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         assert_eq!(clock.at(1000 * SECOND, at(0), 5000 * SECOND), 5000 * SECOND);
-        // Then another node led for 1000 s, with a clock that is right.
+        // Another node with a correct clock led for 1000 s.
         let last = 6000 * SECOND;
         assert_eq!(clock.at(2000 * SECOND, at(1000), last), last);
         assert_eq!(
             clock.at(2010 * SECOND, at(1010), last),
             last + 5 * SECOND,
-            "it does not stand still"
+            "cluster time must advance"
         );
     }
 
     #[test]
-    fn it_never_runs_backwards() {
-        let clock = Clock::default();
+    fn cluster_time_is_monotonic() {
+        let clock = ClusterClock::default();
         let start = Instant::now();
         let mut last = 0;
         for (step, wall) in [

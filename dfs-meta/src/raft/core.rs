@@ -20,19 +20,19 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     Leadership,
-    clock::Clock,
+    clock::ClusterClock,
     data_dir::DataDir,
-    lease::Lease,
-    peers::{Cluster, Peers},
+    lease::ReadLease,
+    peers::{SharedClusterIdentity, Peers},
     proposer::Proposal,
-    settings::Settings,
-    state_machine::Replica,
+    settings::RaftSettings,
+    state_machine::StateMachine,
     types::{MetaNode, Raft, RaftId},
 };
 use crate::store::LogStore;
 
 /// Longest time for which a call waits for a handover of the leadership. Handovers normally end much sooner.
-const HANDOVER_WAIT: Duration = Duration::from_secs(2);
+const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 
 /// How far the node is on its way to full membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,16 +47,16 @@ pub(crate) enum Phase {
 }
 
 /// Shared by all parts of the consensus node.
-pub(crate) struct Core {
-    pub(crate) settings: Settings,
+pub(crate) struct RaftNodeState {
+    pub(crate) settings: RaftSettings,
     /// A random number that distinguishes this process from others that claim to be the same node.
-    pub(crate) process: u64,
+    pub(crate) incarnation: u64,
     pub(crate) dir: Arc<DataDir>,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: SharedClusterIdentity,
     pub(crate) peers: Arc<Peers>,
     pub(crate) log: LogStore,
-    pub(crate) replica: Replica,
-    pub(crate) clock: Clock,
+    pub(crate) state_machine: StateMachine,
+    pub(crate) clock: ClusterClock,
     /// Set when the node has decided how to start.
     pub(crate) raft: OnceLock<Raft>,
     pub(crate) phase: watch::Sender<Phase>,
@@ -65,7 +65,7 @@ pub(crate) struct Core {
     pub(crate) votes_from: Instant,
     /// When a leader was last heard, on the clock of [`boot_now_ns`](dfs_common::clock::boot_now_ns).
     pub(crate) heard_ns: AtomicU64,
-    pub(crate) lease: Lease,
+    pub(crate) lease: ReadLease,
     /// Whether the lease held recently.
     pub(crate) confirmed: watch::Sender<bool>,
     pub(crate) leadership: watch::Sender<Leadership>,
@@ -75,13 +75,13 @@ pub(crate) struct Core {
     /// Notified when the newest snapshot could not be read while it was sent to another node.
     pub(crate) bad_snapshot: Arc<Notify>,
     /// Whether this node is handing over its leadership. Calls wait until the new leader is known.
-    pub(crate) handing_over: watch::Sender<bool>,
+    pub(crate) transferring: watch::Sender<bool>,
     /// Held during a change of the membership, so that there is only one at a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
     /// Notified when another node says that the membership has changed.
-    pub(crate) look: Notify,
+    pub(crate) membership_changed: Notify,
     /// Addresses of members that other nodes have named, in addition to those in the configuration.
-    pub(crate) named: Mutex<BTreeSet<String>>,
+    pub(crate) discovered_addresses: Mutex<BTreeSet<String>>,
     /// The term in which this node may serve, 0 if it may not.
     pub(crate) serving_term: AtomicU64,
     pub(crate) proposals: mpsc::Sender<Proposal>,
@@ -91,7 +91,7 @@ pub(crate) struct Core {
     pub(crate) tasks: TaskTracker,
 }
 
-impl Core {
+impl RaftNodeState {
     /// The error for a call that only the leader can answer.
     pub(crate) fn not_leader(&self) -> RpcError {
         let leadership = self.leadership.borrow();
@@ -125,18 +125,18 @@ impl Core {
 
     /// Waits while the leadership is being handed over, so that the caller learns of the new leader instead of getting
     /// an error.
-    pub(crate) async fn settled(&self) {
-        if *self.handing_over.borrow() {
-            let mut changes = self.handing_over.subscribe();
+    pub(crate) async fn wait_for_transfer(&self) {
+        if *self.transferring.borrow() {
+            let mut changes = self.transferring.subscribe();
             // The result does not matter, because the caller checks the leadership again.
-            drop(tokio::time::timeout(HANDOVER_WAIT, changes.wait_for(|now| !now)).await);
+            drop(tokio::time::timeout(TRANSFER_WAIT, changes.wait_for(|now| !now)).await);
         }
     }
 
     /// All addresses at which other metadata nodes may be.
     pub(crate) fn addresses(&self) -> BTreeSet<String> {
         let settings = &self.settings;
-        let mut all = self.named.lock().clone();
+        let mut all = self.discovered_addresses.lock().clone();
         all.extend(settings.peers.iter().map(|peer| peer.address.clone()));
         all.extend(settings.join.iter().cloned());
         if let Some(raft) = self.raft.get() {

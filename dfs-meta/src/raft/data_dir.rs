@@ -1,9 +1,9 @@
-//! The data directory: records its owner, and makes sure that only one process uses it.
+//! The data directory: its identity file and its exclusive lock.
 //!
 //! ```text
-//! DIR/IDENTITY                 TOML, see below
+//! DIR/IDENTITY                 identity file (TOML)
 //! DIR/LOCK                     locked while a process uses the directory
-//! DIR/raft, DIR/snapshots      see the module store
+//! DIR/raft, DIR/snapshots      see the modules wal and store
 //! ```
 
 use std::{
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ClusterId, durable};
+use dfs_common::{ClusterId, atomic_file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -21,13 +21,14 @@ use super::Member;
 const IDENTITY: &str = "IDENTITY";
 const KIND: &str = "metadata";
 const FORMAT: u32 = 2;
-/// Files that a new directory may contain: our own first ones, and what mkfs creates at the root of a file system.
-const HARMLESS_FILES: [&str; 4] = ["LOCK", "IDENTITY", "IDENTITY.tmp", "lost+found"];
+/// Files allowed in a new directory: those created during initialization, and the one that mkfs
+/// creates.
+const ALLOWED_FILES: [&str; 4] = ["LOCK", "IDENTITY", "IDENTITY.tmp", "lost+found"];
 
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process uses it.
+    /// Another process holds the lock.
     #[error(
         "data directory {path} is in use by another process: stop that process, or give this one its own --data-dir"
     )]
@@ -35,7 +36,7 @@ pub enum DataDirError {
         /// The data directory of this process.
         path: PathBuf,
     },
-    /// It holds other files.
+    /// The directory holds unrelated files.
     #[error(
         "data directory {path} is not empty and not a dfs data directory (it holds {found:?}): give an empty or new \
          directory with --data-dir"
@@ -46,73 +47,77 @@ pub enum DataDirError {
         /// One of the files in it.
         found: String,
     },
-    /// It belongs to another kind of node.
+    /// The directory belongs to another kind of node.
     #[error(
         "data directory {path} belongs to a {kind} node of dfs: give the metadata node its own --data-dir"
     )]
     OtherKind {
         /// The data directory of this process.
         path: PathBuf,
-        /// The kind of node that the stamp names.
+        /// The node kind in the identity file.
         kind: String,
     },
-    /// It was written by another version of dfs.
+    /// The directory was written by another version of dfs.
     #[error(
-        "data directory {path} has format {format}, this program knows format {FORMAT}: it was written by another version of dfs; use that version, or an empty directory"
+        "data directory {path} has format {format}, but this dfs-meta supports format \
+         {FORMAT}: it was written by another version of dfs; use that version, or an empty \
+         directory"
     )]
     Format {
         /// The data directory of this process.
         path: PathBuf,
-        /// The format that the stamp names.
+        /// The format in the identity file.
         format: u32,
     },
-    /// It belongs to another node.
+    /// The directory belongs to another node.
     #[error(
-        "data directory {path} belongs to metadata node {ours:?} (raft id {ours_id}), this one is {theirs:?} (raft id \
-         {theirs_id}): check --name and --data-dir"
+        "data directory {path} belongs to metadata node {ours:?} (raft id {ours_id}), but \
+         this node is {theirs:?} (raft id {theirs_id}): check --name and --data-dir"
     )]
     OtherNode {
         /// The data directory of this process.
         path: PathBuf,
-        /// Name it is stamped with.
+        /// Node name in the identity file.
         ours: String,
-        /// Id it is stamped with.
+        /// Raft id in the identity file.
         ours_id: u64,
         /// Name of this process.
         theirs: String,
         /// Id of this process.
         theirs_id: u64,
     },
-    /// It belongs to another cluster.
+    /// The directory belongs to another cluster.
     #[error(
-        "data directory {path} belongs to cluster {ours}, but {witness} is of cluster {theirs}: check --peers, or give the \
-         right --data-dir"
+        "data directory {path} belongs to cluster {ours}, but {witness} is in cluster \
+         {theirs}: check --peers and --data-dir"
     )]
     OtherCluster {
         /// The data directory of this process.
         path: PathBuf,
-        /// The cluster it is stamped with.
+        /// The cluster id in the identity file.
         ours: ClusterId,
-        /// The cluster that was found.
+        /// The peer's cluster id.
         theirs: ClusterId,
-        /// The node that reported this, for the message.
+        /// Name and address of the peer.
         witness: String,
     },
     /// The node was removed from the cluster.
     #[error(
-        "data directory {path} belongs to metadata node {name:?}, which was removed from its cluster: it must not come back \
-         with what it knew then. To make this machine a member again, move the directory away, start the node with --join, \
-         and run `dfsctl meta add {name} HOST:PORT`"
+        "data directory {path} belongs to metadata node {name:?}, which was removed from its \
+         cluster and must not rejoin with stale data. To make this machine a member again, \
+         move the directory away, start the node with --join, and run `dfsctl meta add {name} \
+         HOST:PORT`"
     )]
     Removed {
         /// The data directory of this process.
         path: PathBuf,
-        /// The removed node, which is this one.
+        /// Name of this node.
         name: String,
     },
     /// A restore or a rescue was interrupted.
     #[error(
-        "data directory {path}: `dfs-meta {step}` was interrupted before it was done. Run it again with the same arguments"
+        "data directory {path}: `dfs-meta {step}` was interrupted. Run it again with the same \
+         arguments"
     )]
     Unfinished {
         /// The data directory of this process.
@@ -120,23 +125,26 @@ pub enum DataDirError {
         /// `restore` or `rescue`.
         step: String,
     },
-    /// It belongs to the metadata that was replaced when the cluster was restored or rescued.
+    /// The directory predates a restore or rescue of the cluster.
     #[error(
-        "data directory {path} holds metadata that was replaced when the cluster was restored or rescued (epoch {ours}; {witness} is of epoch {theirs}). Move it away, start the node with --join, and run `dfsctl meta add`"
+        "data directory {path} holds metadata that was replaced when the cluster was restored \
+         or rescued (its epoch is {ours}, but {witness} is in epoch {theirs}). Move it away, \
+         start the node with --join, and run `dfsctl meta add`"
     )]
-    Former {
+    StaleEpoch {
         /// The data directory of this process.
         path: PathBuf,
-        /// The epoch it is stamped with.
+        /// The epoch in the identity file.
         ours: u64,
         /// The epoch of the cluster.
         theirs: u64,
-        /// The node that reported this, for the message.
+        /// Name and address of the peer.
         witness: String,
     },
-    /// The stamp is unreadable.
+    /// The identity file cannot be parsed.
     #[error(
-        "{path} is damaged: {reason}. Restore it, or move the data directory away so that this node is filled again"
+        "{path} is damaged: {reason}. Restore it, or move the data directory away so that \
+         this node resynchronizes from the others"
     )]
     Damaged {
         /// The file `IDENTITY`.
@@ -144,7 +152,7 @@ pub enum DataDirError {
         /// Why it cannot be read.
         reason: String,
     },
-    /// The disk failed.
+    /// An I/O error.
     #[error("data directory {path}: {source}")]
     Io {
         /// The file or directory that was accessed.
@@ -154,7 +162,7 @@ pub enum DataDirError {
     },
 }
 
-/// The stamp.
+/// Contents of the identity file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Identity {
     kind: String,
@@ -164,11 +172,12 @@ struct Identity {
     /// Hexadecimal; empty until the cluster is known.
     #[serde(default)]
     cluster: String,
-    /// Whether the node is a full member. If so, everything that it has ever promised is in this directory.
+    /// Whether the node is a full member, that is, the directory holds every vote and entry that it
+    /// ever acknowledged.
     #[serde(default)]
     complete: bool,
-    /// Grows when the metadata is restored from a backup or rescued. Nodes of different epochs refuse each other's
-    /// messages.
+    /// Increases when the metadata is restored or rescued. Nodes reject messages from another
+    /// epoch.
     #[serde(default)]
     epoch: u64,
     /// The node was removed from the cluster.
@@ -177,10 +186,11 @@ struct Identity {
     /// `restore` or `rescue` while one of them is in progress in this directory; otherwise empty.
     #[serde(default)]
     unfinished: String,
-    /// How long, after it last heard from a leader, the node may have promised not to vote for another one. Raised
-    /// before it promises more, and lowered only when no longer promise can still hold.
+    /// The longest leader lease that this node may have granted: how long it refuses to vote after
+    /// contact with a leader. Raised before granting longer leases, and lowered only after they
+    /// have expired.
     #[serde(default)]
-    vote_silence_ms: u64,
+    leader_lease_ms: u64,
 }
 
 /// The locked directory.
@@ -188,13 +198,14 @@ struct Identity {
 pub(crate) struct DataDir {
     path: PathBuf,
     identity: Mutex<Identity>,
-    _lock: durable::DirLock,
+    _lock: atomic_file::DirLock,
 }
 
 impl DataDir {
-    /// Takes the directory for `me`, and creates and stamps it if it is new. Blocks on the disk.
+    /// Locks the directory for `me`, creating it and its identity file if necessary. Blocks on the
+    /// disk.
     pub(crate) fn open(path: &Path, me: &Member) -> Result<Self, DataDirError> {
-        let dir = Self::take(path, me)?;
+        let dir = Self::lock(path, me)?;
         let identity = dir.identity.lock().clone();
         if identity.removed {
             return Err(DataDirError::Removed {
@@ -211,44 +222,45 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Name and id of the node that a directory belongs to; `None` if it has no owner.
+    /// Returns the name and Raft id of the directory's owner, or `None` if it has no identity file.
     pub(crate) fn owner(path: &Path) -> Result<Option<(String, u64)>, DataDirError> {
-        let stamp = path.join(IDENTITY);
-        match fs::read_to_string(&stamp) {
+        let identity_path = path.join(IDENTITY);
+        match fs::read_to_string(&identity_path) {
             Ok(text) => {
-                parse(path, &stamp, &text).map(|identity| Some((identity.name, identity.raft_id)))
+                parse(path, &identity_path, &text).map(|identity| Some((identity.name, identity.raft_id)))
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(DataDirError::Io {
-                path: stamp,
+                path: identity_path,
                 source,
             }),
         }
     }
 
-    /// Like [`DataDir::open`], but also takes the directory of a removed node or of an interrupted restore or rescue.
-    pub(crate) fn take(path: &Path, me: &Member) -> Result<Self, DataDirError> {
+    /// Like [`DataDir::open`], but also accepts the directory of a removed node or of an
+    /// interrupted restore or rescue.
+    pub(crate) fn lock(path: &Path, me: &Member) -> Result<Self, DataDirError> {
         let io = |source| DataDirError::Io {
             path: path.to_owned(),
             source,
         };
-        durable::create_dir_all(path).map_err(io)?;
-        // Check the stamp first, to avoid creating a lock file in a foreign directory.
-        let stamp = path.join(IDENTITY);
-        let found = match fs::read_to_string(&stamp) {
-            Ok(text) => Some(parse(path, &stamp, &text)?),
+        atomic_file::create_dir_all(path).map_err(io)?;
+        // Check the identity file first, to avoid creating a lock file in a foreign directory.
+        let identity_path = path.join(IDENTITY);
+        let found = match fs::read_to_string(&identity_path) {
+            Ok(text) => Some(parse(path, &identity_path, &text)?),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 check_empty(path)?;
                 None
             }
             Err(e) => return Err(io(e)),
         };
-        let Some(lock) = durable::lock_dir(path).map_err(io)? else {
+        let Some(lock) = atomic_file::lock_dir(path).map_err(io)? else {
             return Err(DataDirError::Locked {
                 path: path.to_owned(),
             });
         };
-        durable::make_private(path).map_err(io)?;
+        atomic_file::make_private(path).map_err(io)?;
         let fresh = Identity {
             kind: KIND.into(),
             format: FORMAT,
@@ -259,7 +271,7 @@ impl DataDir {
             epoch: 0,
             removed: false,
             unfinished: String::new(),
-            vote_silence_ms: 0,
+            leader_lease_ms: 0,
         };
         let is_new = found.is_none();
         let identity = found.unwrap_or(fresh);
@@ -278,7 +290,7 @@ impl DataDir {
             _lock: lock,
         };
         if is_new {
-            dir.change(|_| {})?;
+            dir.update(|_| {})?;
         }
         Ok(dir)
     }
@@ -287,7 +299,7 @@ impl DataDir {
         &self.path
     }
 
-    /// The cluster it is stamped with.
+    /// The cluster id in the identity file.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.identity.lock().cluster.parse().ok()
     }
@@ -297,48 +309,48 @@ impl DataDir {
         self.identity.lock().complete
     }
 
-    /// The epoch it is stamped with.
+    /// The epoch in the identity file.
     pub(crate) fn epoch(&self) -> u64 {
         self.identity.lock().epoch
     }
 
-    /// Stamps it with the cluster. Blocks on the disk.
+    /// Records the cluster id and epoch. Blocks on the disk.
     pub(crate) fn set_cluster(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
-        self.change(|identity| (identity.cluster, identity.epoch) = (cluster.to_string(), epoch))
+        self.update(|identity| (identity.cluster, identity.epoch) = (cluster.to_string(), epoch))
     }
 
     /// Marks the node as removed, so that no process uses the directory again. Blocks on the disk.
     pub(crate) fn set_removed(&self) -> Result<(), DataDirError> {
-        self.change(|identity| identity.removed = true)
+        self.update(|identity| identity.removed = true)
     }
 
-    /// Records that `step` is in progress here; empty for nothing. Blocks on the disk.
+    /// Records that the recovery command `step` is in progress; empty for none. Blocks on the disk.
     pub(crate) fn set_unfinished(&self, step: &str) -> Result<(), DataDirError> {
-        self.change(|identity| step.clone_into(&mut identity.unfinished))
+        self.update(|identity| step.clone_into(&mut identity.unfinished))
     }
 
-    /// The step that is in progress here; empty for nothing.
+    /// The recovery command in progress; empty for none.
     pub(crate) fn unfinished(&self) -> String {
         self.identity.lock().unfinished.clone()
     }
 
-    /// The longest time for which the node may have promised to vote for no other leader.
-    pub(crate) fn vote_silence(&self) -> Duration {
+    /// The longest leader lease that this node may have granted.
+    pub(crate) fn leader_lease(&self) -> Duration {
         let identity = self.identity.lock();
-        Duration::from_millis(identity.vote_silence_ms)
+        Duration::from_millis(identity.leader_lease_ms)
     }
 
-    /// See [`DataDir::vote_silence`]. Blocks on the disk.
-    pub(crate) fn set_vote_silence(&self, silence: Duration) -> Result<(), DataDirError> {
-        self.change(|identity| {
-            identity.vote_silence_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)
+    /// Sets [`DataDir::leader_lease`]. Blocks on the disk.
+    pub(crate) fn set_leader_lease(&self, lease: Duration) -> Result<(), DataDirError> {
+        self.update(|identity| {
+            identity.leader_lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
         })
     }
 
     /// Last step of a restore or rescue: makes the node a full member of `cluster` in its new epoch. Blocks on the
     /// disk.
-    pub(crate) fn found_anew(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
-        self.change(|identity| {
+    pub(crate) fn finish_recovery(&self, cluster: ClusterId, epoch: u64) -> Result<(), DataDirError> {
+        self.update(|identity| {
             identity.cluster = cluster.to_string();
             identity.epoch = epoch;
             identity.complete = true;
@@ -347,9 +359,9 @@ impl DataDir {
         })
     }
 
-    /// The error if the cluster has continued in a later epoch, according to `witness`.
-    pub(crate) fn former(&self, theirs: u64, witness: String) -> DataDirError {
-        DataDirError::Former {
+    /// Builds the error for a peer that is in a later epoch.
+    pub(crate) fn stale_epoch(&self, theirs: u64, witness: String) -> DataDirError {
+        DataDirError::StaleEpoch {
             path: self.path.clone(),
             ours: self.epoch(),
             theirs,
@@ -357,7 +369,7 @@ impl DataDir {
         }
     }
 
-    /// The error if the node was removed from the cluster.
+    /// Builds the error for a node that was removed from the cluster.
     pub(crate) fn removed(&self) -> DataDirError {
         let name = self.identity.lock().name.clone();
         DataDirError::Removed {
@@ -368,10 +380,10 @@ impl DataDir {
 
     /// Records whether the node is a full member. Blocks on the disk.
     pub(crate) fn set_complete(&self, complete: bool) -> Result<(), DataDirError> {
-        self.change(|identity| identity.complete = complete)
+        self.update(|identity| identity.complete = complete)
     }
 
-    /// The error if `witness` belongs to another cluster.
+    /// Builds the error for a peer that belongs to another cluster.
     pub(crate) fn other_cluster(
         &self,
         ours: ClusterId,
@@ -386,30 +398,30 @@ impl DataDir {
         }
     }
 
-    fn change(&self, f: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
-        let stamp = self.path.join(IDENTITY);
+    fn update(&self, f: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
+        let identity_path = self.path.join(IDENTITY);
         let mut identity = self.identity.lock();
         f(&mut identity);
         let text = toml::to_string(&*identity).map_err(|e| DataDirError::Damaged {
-            path: stamp.clone(),
+            path: identity_path.clone(),
             reason: e.to_string(),
         })?;
-        durable::write_file(&stamp, text.as_bytes()).map_err(|source| DataDirError::Io {
-            path: stamp,
+        atomic_file::write_file(&identity_path, text.as_bytes()).map_err(|source| DataDirError::Io {
+            path: identity_path,
             source,
         })
     }
 }
 
-fn parse(path: &Path, stamp: &Path, text: &str) -> Result<Identity, DataDirError> {
-    /// The fields that stamps of every kind and format have.
+fn parse(path: &Path, identity_path: &Path, text: &str) -> Result<Identity, DataDirError> {
+    /// The fields common to identity files of every kind and format.
     #[derive(Deserialize)]
     struct Kind {
         kind: String,
         format: u32,
     }
     let damaged = |e: toml::de::Error| DataDirError::Damaged {
-        path: stamp.to_owned(),
+        path: identity_path.to_owned(),
         reason: e.message().to_owned(),
     };
     let Kind { kind, format } = toml::from_str(text).map_err(damaged)?;
@@ -430,7 +442,7 @@ fn parse(path: &Path, stamp: &Path, text: &str) -> Result<Identity, DataDirError
         && let Err(e) = identity.cluster.parse::<ClusterId>()
     {
         return Err(DataDirError::Damaged {
-            path: stamp.to_owned(),
+            path: identity_path.to_owned(),
             reason: e.to_string(),
         });
     }
@@ -448,7 +460,7 @@ fn check_empty(path: &Path) -> Result<(), DataDirError> {
             .file_name()
             .to_string_lossy()
             .into_owned();
-        if !HARMLESS_FILES.contains(&found.as_str()) {
+        if !ALLOWED_FILES.contains(&found.as_str()) {
             return Err(DataDirError::Foreign {
                 path: path.to_owned(),
                 found,
@@ -471,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_taken_once_and_remembers() {
+    fn directory_is_locked_and_identity_persists() {
         let tmp = tempfile::tempdir().unwrap();
         let path = tmp.path().join("a/b");
         let dir = DataDir::open(&path, &me("meta-1")).unwrap();
@@ -496,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_and_an_unfinished_restore_do_not_start() {
+    fn removed_node_and_unfinished_restore_do_not_start() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::open(tmp.path(), &me("meta-1")).unwrap();
         dir.set_unfinished("restore").unwrap();
@@ -506,8 +518,8 @@ mod tests {
             matches!(&error, DataDirError::Unfinished { step, .. } if step == "restore"),
             "{error}"
         );
-        let dir = DataDir::take(tmp.path(), &me("meta-1")).unwrap();
-        dir.found_anew(ClusterId::random(), 3).unwrap();
+        let dir = DataDir::lock(tmp.path(), &me("meta-1")).unwrap();
+        dir.finish_recovery(ClusterId::random(), 3).unwrap();
         drop(dir);
         let dir = DataDir::open(tmp.path(), &me("meta-1")).unwrap();
         dir.set_removed().unwrap();
@@ -522,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_others_are_refused() {
+    fn foreign_directories_are_rejected() {
         let tmp = tempfile::tempdir().unwrap();
         fs::write(tmp.path().join("thesis.tex"), "x").unwrap();
         assert!(matches!(
@@ -532,7 +544,7 @@ mod tests {
         assert_eq!(
             fs::read_dir(tmp.path()).unwrap().count(),
             1,
-            "nothing was left behind"
+            "no file may be created"
         );
         for (text, want) in [
             (

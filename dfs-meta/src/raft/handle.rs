@@ -1,17 +1,17 @@
-//! The consensus group as the rest of the process sees it.
+//! The interface between Raft and the rest of the process.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dfs_common::{ClusterId, ErrorCode, SessionId, durable};
+use dfs_common::{ClusterId, ErrorCode, SessionId, atomic_file};
 use dfs_proto::status::RpcError;
 use openraft::ServerState;
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    Step,
-    changes::{News, Position},
-    core::{Core, Phase},
-    handover, members, proposer,
+    MembershipProgress,
+    change_feed::{ChangeBatch, FeedPosition},
+    core::{RaftNodeState, Phase},
+    leader_transfer, members, proposer,
     types::{LogId, MetaNode, RaftId},
 };
 use crate::fsm::{Command, Outcome, State};
@@ -19,30 +19,30 @@ use crate::fsm::{Command, Outcome, State};
 /// A metadata node in the membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Member {
-    /// Its id in the consensus group.
+    /// Raft node id.
     pub raft_id: u64,
-    /// Its name, like `meta-1`.
+    /// Node name, such as `meta-1`.
     pub name: String,
-    /// `host:port` under which clients and other nodes reach it.
+    /// `host:port` at which clients and other nodes reach the node.
     pub address: String,
 }
 
-/// The leadership, as far as this node knows.
+/// This node's view of the leadership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
-    /// Grows with every election.
+    /// The current Raft term.
     pub term: u64,
-    /// Whether this node leads and may serve. Then it has applied an entry of its own term, so its state contains
-    /// everything that was ever acknowledged. Becomes false when another leader is known or no majority has answered
-    /// for a while.
+    /// Whether this node is the leader and ready to serve: it has applied an entry of its own term,
+    /// so its state contains every acknowledged change. Becomes false when another leader is known
+    /// or the quorum is lost.
     pub is_leader: bool,
     /// The leader, if one is known.
     pub leader: Option<Member>,
 }
 
-/// Figures of this node.
+/// Raft status of this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Status {
+pub struct RaftStatus {
     /// This node.
     pub me: Member,
     /// `leader`, `candidate`, `follower`, `learner`, `joining` or `stopped`.
@@ -53,72 +53,73 @@ pub struct Status {
     pub last_log_index: u64,
     /// Index of the last entry applied.
     pub applied_index: u64,
-    /// Last index that the newest snapshot covers.
+    /// Last index covered by the newest snapshot.
     pub snapshot_index: u64,
     /// Index up to which the log was purged.
     pub purged_index: u64,
-    /// Bytes that the log takes on disk.
+    /// Size of the log on disk, in bytes.
     pub log_disk_bytes: u64,
     /// The leader, if one is known.
     pub leader: Option<Member>,
-    /// The rules by which it applies the log.
-    pub rules: u32,
-    /// The highest rules that it knows.
-    pub rules_max: u32,
+    /// The cluster feature version in this node's state.
+    pub feature_version: u32,
+    /// The highest feature version that this node supports.
+    pub feature_version_max: u32,
 }
 
-/// A member of the group as this node sees it. Only the leader knows the figures of progress.
+/// This node's view of a member. Only the leader knows the replication progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberStatus {
-    /// Number, name and address of the member.
+    /// Id, name and address of the member.
     pub member: Member,
-    /// Whether it is the leader.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Last entry that the leader knows it to have, 0 if unknown.
+    /// Highest index known to be replicated on the member; 0 if unknown.
     pub matched_index: u64,
-    /// Number of entries that it lacks compared to the leader.
+    /// Number of entries by which the member is behind the leader.
     pub lag: u64,
-    /// Whether it answered the leader within the last election timeout.
+    /// Whether the member responded within the last election timeout.
     pub reachable: bool,
 }
 
-/// The consensus group as the rest of the process uses it. Cheap to clone.
+/// A handle to the local Raft node. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle {
-    pub(super) core: Arc<Core>,
+pub struct RaftHandle {
+    pub(super) core: Arc<RaftNodeState>,
 }
 
-impl Handle {
-    pub(super) fn new(core: Arc<Core>) -> Self {
+impl RaftHandle {
+    pub(super) fn new(core: Arc<RaftNodeState>) -> Self {
         Self { core }
     }
 
     /// Replicates and applies `command`, and returns its outcome.
     ///
     /// # Errors
-    /// - `NotLeader` with the leader's address, if known: nothing happened.
-    /// - `Unavailable`, `Overloaded`: nothing happened.
-    /// - `Indeterminate`: the command may still take effect; repeat it if it is idempotent.
+    /// - `NotLeader` with the leader's address, if known: the command had no effect.
+    /// - `Unavailable`, `Overloaded`: the command had no effect.
+    /// - `Indeterminate`: the command may still take effect; retry only if it is idempotent.
     ///
     /// # Cancel safety
-    /// A dropped call may still take effect.
+    /// The command may still take effect after the future is dropped.
     pub async fn propose(&self, command: Command) -> Result<Outcome, RpcError> {
         proposer::propose(&self.core, command).await
     }
 
-    /// Reads the leader's state linearizably: `f` sees everything that was acknowledged before the call. `f` runs under
-    /// the state's read lock on the calling task, so it must be short and must not block: see [`Handle::read_aside`]. It
-    /// may run even if the call then fails.
+    /// Reads the leader's state linearizably: `f` sees every change acknowledged before the call.
+    /// `f` runs on the calling task under the state's read lock, so it must be short and must not
+    /// block; see [`RaftHandle::read_blocking`]. `f` may run even if the call fails.
     ///
     /// # Errors
-    /// `NotLeader` with the leader's address, if known; `Unavailable` if no majority confirmed the leadership.
-    pub async fn read<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, RpcError> {
+    /// `NotLeader` with the leader's address, if known; `Unavailable` if no quorum confirmed the
+    /// leadership.
+    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, RpcError> {
         let core = &self.core;
-        core.settled().await;
+        core.wait_for_transfer().await;
         let term = core.serving()?;
-        let result = core.replica.peek(f);
+        let result = core.state_machine.read_local(f);
         // The order matters: if the lease holds now, it also held when the state was read. See the module `lease`.
         if !core.lease.holds() {
             core.lease.renew(core).await?;
@@ -130,34 +131,37 @@ impl Handle {
         }
     }
 
-    /// Like [`Handle::read`], but for an `f` that takes long: it runs on a blocking thread with a clone of the state.
+    /// Like [`RaftHandle::read_linearizable`], but runs a slow `f` on a blocking thread with a clone of
+    /// the state.
     ///
     /// # Errors
-    /// Those of [`Handle::read`]; `Internal` if `f` panicked.
-    pub async fn read_aside<R: Send + 'static>(
+    /// Those of [`RaftHandle::read_linearizable`]; `Internal` if `f` panicked.
+    pub async fn read_blocking<R: Send + 'static>(
         &self,
         f: impl FnOnce(&State) -> R + Send + 'static,
     ) -> Result<R, RpcError> {
-        let state = self.read(State::clone).await?;
-        let done = dfs_proto::machine::spawn_blocking(move || f(&state)).await;
-        done.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot look: {error}")))
+        let state = self.read_linearizable(State::clone).await?;
+        let done = dfs_proto::sim_hooks::spawn_blocking(move || f(&state)).await;
+        done.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot read the state: {error}")))
     }
 
-    /// Reads this node's own state, which may be outdated. For control loops that check again when they propose.
-    pub fn peek<R>(&self, f: impl FnOnce(&State) -> R) -> R {
-        self.core.replica.peek(f)
+    /// Reads this node's local state, which may be stale. For control loops whose proposals are
+    /// validated on apply.
+    pub fn read_local<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+        self.core.state_machine.read_local(f)
     }
 
-    /// The cluster time according to this node, in nanoseconds since the Unix epoch: see the module `clock`.
+    /// Cluster time on this node, in nanoseconds since the Unix epoch. It is monotonic across
+    /// leaders.
     #[must_use]
     pub fn now_ns(&self) -> i64 {
-        self.core.clock.now_ns(self.core.replica.now_ns())
+        self.core.clock.now_ns(self.core.state_machine.now_ns())
     }
 
-    /// Sets the wall clock of this node ahead.
+    /// Advances this node's wall clock.
     #[cfg(test)]
     pub(crate) fn set_clock_ahead(&self, by: Duration) {
-        let by_ns = i64::try_from(by.as_nanos()).expect("not that long");
+        let by_ns = i64::try_from(by.as_nanos()).expect("offset fits in i64");
         self.core
             .clock
             .ahead_ns
@@ -167,58 +171,58 @@ impl Handle {
     /// Time of the last batch of commands that this node has applied, in nanoseconds since the Unix epoch.
     #[must_use]
     pub fn applied_ns(&self) -> i64 {
-        self.core.replica.now_ns()
+        self.core.state_machine.now_ns()
     }
 
-    /// The current leadership, and notifications of its changes.
+    /// Subscribes to leadership changes.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.core.leadership.subscribe()
     }
 
-    /// Number of the newest event in this node's own state, and notifications of its changes.
+    /// Subscribes to the sequence number of the newest event in the local state.
     #[must_use]
     pub fn newest_event(&self) -> watch::Receiver<u64> {
-        self.core.replica.newest_event()
+        self.core.state_machine.newest_event()
     }
 
-    /// The latest changes of what clients cache: up to `limit` changes after `position` that were not made by
-    /// `session`. If called within [`Handle::read`], this includes everything that was acknowledged before.
+    /// Returns up to `limit` changes after `position` that were not made by `session`. Within
+    /// [`RaftHandle::read_linearizable`], the feed includes every change acknowledged before the read.
     #[must_use]
-    pub fn changes_since(&self, position: Position, session: SessionId, limit: usize) -> News {
-        self.core.replica.changes.since(position, session, limit)
+    pub fn changes_since(&self, position: FeedPosition, session: SessionId, limit: usize) -> ChangeBatch {
+        self.core.state_machine.changes.since(position, session, limit)
     }
 
-    /// Notifies of every change that [`Handle::changes_since`] can return.
+    /// Subscribes to new entries in the change feed.
     #[must_use]
     pub fn newest_change(&self) -> watch::Receiver<u64> {
-        self.core.replica.changes.newest()
+        self.core.state_machine.changes.newest()
     }
 
-    /// Number of receivers of [`Handle::newest_change`].
+    /// Number of receivers of [`RaftHandle::newest_change`].
     #[must_use]
     pub fn watchers(&self) -> usize {
-        self.core.replica.changes.watchers()
+        self.core.state_machine.changes.watchers()
     }
 
-    /// The error for a call to a node that does not lead: `NotLeader` with the leader's address, if known.
+    /// Builds a `NotLeader` error with the leader's address, if known.
     #[must_use]
     pub fn not_leader(&self) -> RpcError {
         self.core.not_leader()
     }
 
-    /// Figures of this node.
+    /// Raft status of this node.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let core = &self.core;
-        let mut status = Status {
+        let mut status = RaftStatus {
             me: core.settings.me.clone(),
             role: "joining",
             log_disk_bytes: core.log.size_bytes(),
             leader: core.leadership.borrow().leader.clone(),
-            rules: core.replica.peek(State::rules),
-            rules_max: core.settings.rules,
-            ..Status::default()
+            feature_version: core.state_machine.read_local(State::rules),
+            feature_version_max: core.settings.feature_version_max,
+            ..RaftStatus::default()
         };
         let Some(raft) = core.raft.get() else {
             return status;
@@ -242,21 +246,21 @@ impl Handle {
         status
     }
 
-    /// Free and total bytes of the file system on which this node keeps its data.
+    /// Free and total bytes of the file system that holds the data directory.
     ///
     /// # Errors
-    /// The file system does not answer.
+    /// `statvfs` failed.
     pub fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         let dir = &self.core.settings.data_dir;
-        Ok((durable::free_bytes(dir)?, durable::total_bytes(dir)?))
+        Ok((atomic_file::free_bytes(dir)?, atomic_file::total_bytes(dir)?))
     }
 
-    /// Size of the newest snapshot of this node, 0 if there is none.
+    /// Size of the newest snapshot in bytes; 0 if there is none.
     ///
     /// # Errors
-    /// The file system does not answer.
+    /// The snapshot directory cannot be read.
     pub fn snapshot_bytes(&self) -> std::io::Result<u64> {
-        self.core.replica.snapshot_bytes()
+        self.core.state_machine.snapshot_bytes()
     }
 
     /// All members as this node sees them, sorted by raft id.
@@ -278,7 +282,7 @@ impl Handle {
                 .and_then(|progress| progress.get(id).copied())
                 .flatten();
             let matched_index = if *id == me { last } else { index(progress) };
-            let silent = core.peers.silent(*id);
+            let last_seen = core.peers.last_seen(*id);
             MemberStatus {
                 member: core.peers.member(*id, Some(node)),
                 leader: metrics.current_leader == Some(*id),
@@ -290,7 +294,7 @@ impl Handle {
                     0
                 },
                 reachable: *id == me
-                    || silent.is_some_and(|silent| silent < core.settings.election_max),
+                    || last_seen.is_some_and(|last_seen| last_seen < core.settings.election_timeout_max),
             }
         };
         membership.nodes().map(describe).collect()
@@ -303,11 +307,12 @@ impl Handle {
     pub async fn trigger_snapshot(&self) -> Result<u64, RpcError> {
         let starting = || RpcError::new(ErrorCode::Unavailable, "the node is starting");
         proposer::trigger_snapshot(self.core.raft.get().ok_or_else(starting)?).await?;
-        Ok(index(self.core.replica.applied()))
+        Ok(index(self.core.state_machine.applied()))
     }
 
-    /// Writes a snapshot, and returns the index of the last entry in it. If one is being written already, that one
-    /// counts. Otherwise, repeated calls would wait forever for a snapshot that takes longer than a call may last.
+    /// Writes a snapshot and returns its last index. A snapshot already in progress satisfies the
+    /// call; otherwise retries would never finish when a snapshot takes longer than the RPC
+    /// timeout.
     ///
     /// # Errors
     /// The node is starting or has stopped.
@@ -320,7 +325,7 @@ impl Handle {
             .ok_or_else(|| unavailable("the node is starting"))?;
         let mut metrics = raft.metrics();
         let before = index(metrics.borrow().snapshot);
-        if before >= index(self.core.replica.applied()) {
+        if before >= index(self.core.state_machine.applied()) {
             return Ok(before);
         }
         self.trigger_snapshot().await?;
@@ -330,10 +335,11 @@ impl Handle {
             .map_err(|_| unavailable("the node has stopped"))
     }
 
-    /// The current state of this node, with index and term of the last entry in it. Takes constant time.
+    /// Returns a clone of the local state with the index and term of its last entry, in constant
+    /// time.
     #[must_use]
-    pub fn freeze(&self) -> (State, u64, u64) {
-        let (state, applied) = self.core.replica.freeze();
+    pub fn clone_state(&self) -> (State, u64, u64) {
+        let (state, applied) = self.core.state_machine.clone_state();
         (
             state,
             index(applied),
@@ -341,34 +347,35 @@ impl Handle {
         )
     }
 
-    /// Makes a waiting node a member, see the module `members`.
+    /// Adds a node that was started with `--join` as a voter; see the module `members`.
     ///
     /// # Errors
-    /// The node was not added; the message says why and what to do.
+    /// The node was not added; the message gives the cause and the next step.
     pub async fn add_member(
         &self,
         new: Member,
         replaces: Option<&str>,
-        steps: &mpsc::Sender<Step>,
+        steps: &mpsc::Sender<MembershipProgress>,
     ) -> Result<(), RpcError> {
         members::add(&self.core, new, replaces, steps).await
     }
 
-    /// Removes a member, and returns the names of the remaining voters.
+    /// Removes a member and returns the names of the remaining voters.
     ///
     /// # Errors
-    /// The member was not removed; the message says why and what to do. `NotLeader` if the leader itself is to be
-    /// removed: the next leader can do it.
+    /// The member was not removed; the message gives the cause and the next step. Removing the
+    /// leader transfers the leadership and returns `NotLeader`, so the caller retries on the new
+    /// leader.
     pub async fn remove_member(&self, name: &str) -> Result<Vec<String>, RpcError> {
         members::remove(&self.core, name).await
     }
 
-    /// Hands the leadership to the member `to`, or to the voter that has most of the log. Returns the name of the new
-    /// leader and for how long nothing was served.
+    /// Transfers the leadership to the member `to`, or to the most up-to-date voter. Returns the
+    /// name of the new leader and how long requests were paused.
     ///
     /// # Errors
-    /// This node does not lead, or the other one cannot take over.
-    pub async fn hand_over(&self, to: Option<&str>) -> Result<(String, Duration), RpcError> {
+    /// This node is not the leader, or the target cannot take over.
+    pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<(String, Duration), RpcError> {
         self.core.serving()?;
         let members = self.members();
         let find = |name: &str| {
@@ -377,11 +384,11 @@ impl Handle {
                 .find(|found| found.member.name == name)
                 .map(|found| found.member.raft_id)
         };
-        let heir = to.map(|name| {
+        let target = to.map(|name| {
             let unknown = || RpcError::new(ErrorCode::NotFound, format!("{name} is not a member"));
             find(name).ok_or_else(unknown)
         });
-        let (id, pause) = handover::hand_over(&self.core, heir.transpose()?).await?;
+        let (id, pause) = leader_transfer::hand_over(&self.core, target.transpose()?).await?;
         let name = members.into_iter().find(|found| found.member.raft_id == id);
         Ok((
             name.map(|found| found.member.name).unwrap_or_default(),
@@ -414,7 +421,7 @@ impl Handle {
             .collect()
     }
 
-    /// The epoch, which grows when the metadata is restored from a backup or rescued.
+    /// The cluster epoch, which increases when the metadata is restored or rescued.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.core.cluster.epoch()

@@ -1,10 +1,10 @@
 //! The leader's read lease.
 //!
 //! **Basis.** After a node has accepted a message of a leader, it refuses to vote for any other node and does not stand
-//! for election itself. This lasts for [`Settings::vote_silence`](super::settings::Settings::vote_silence) after it
+//! for election itself. This lasts for [`RaftSettings::leader_lease`](super::settings::RaftSettings::leader_lease) after it
 //! *received* the message (openraft: `leader_lease` in `Engine::handle_vote_req` and `RaftCore::handle_tick_election`).
 //! A node that restarts keeps the promise too: it neither votes nor stands for election for as long as it may have
-//! promised before, which the data directory records (`Core::votes_from`). Its settings may have changed since.
+//! promised before, which the data directory records (`RaftNodeState::votes_from`). Its settings may have changed since.
 //!
 //! **Consequence.** If a majority accepted a message that the leader *sent* at time T, no other leader can be elected
 //! before T + vote_silence, because every majority contains a node that has made the promise. The nodes may have
@@ -21,10 +21,10 @@
 //!
 //! **A disk that hangs.** openraft waits for the disk of the log before it does anything else, so a leader whose disk
 //! hangs cannot make any change. The rounds do not need the disk and would keep it in office. So it makes no more rounds
-//! after [`Settings::disk_patience`](super::settings::Settings::disk_patience), and the others elect a new leader.
+//! after [`RaftSettings::disk_stall_timeout`](super::settings::RaftSettings::disk_stall_timeout), and the others elect a new leader.
 //!
 //! **Half cut off.** With five voters, a leader may reach some, but no majority. These would hear from it for ever and
-//! not vote for a node that reaches a majority. So it resigns after [`Settings::election_max`].
+//! not vote for a node that reaches a majority. So it resigns after [`RaftSettings::election_timeout_max`].
 //!
 //! **Handover.** When a leader asks a follower to stand for election immediately (module `handover`), it makes the
 //! voters break their promise. So it gives up the lease first, and never takes it again in that term. If the handover
@@ -44,15 +44,15 @@ use openraft::{ServerState, raft::AppendEntriesResponse};
 use tokio::sync::{Mutex, mpsc};
 
 use super::{
-    core::Core,
-    handover, network,
-    settings::Settings,
+    core::RaftNodeState,
+    leader_transfer, network,
+    settings::RaftSettings,
     types::{RaftId, StoredMembership, Vote},
 };
 
 /// Until when this node may answer reads without asking the others.
 #[derive(Debug, Default)]
-pub(crate) struct Lease {
+pub(crate) struct ReadLease {
     /// On the clock of [`boot_now_ns`].
     until_ns: AtomicU64,
     /// Like `until_ns`, but also includes rounds in a term without a lease.
@@ -63,7 +63,7 @@ pub(crate) struct Lease {
     turn: Mutex<(u64, Option<RpcError>)>,
 }
 
-impl Lease {
+impl ReadLease {
     /// Whether no other leader can exist now.
     pub(crate) fn holds(&self) -> bool {
         self.holds_at(boot_now_ns())
@@ -84,14 +84,14 @@ impl Lease {
     }
 
     /// Makes a round, or uses one that another caller started after this call.
-    pub(crate) async fn renew(&self, core: &Core) -> Result<(), RpcError> {
+    pub(crate) async fn renew(&self, core: &RaftNodeState) -> Result<(), RpcError> {
         let asked_ns = boot_now_ns();
         let mut last = self.turn.lock().await;
         if last.0 < asked_ns {
             let start_ns = boot_now_ns();
             let outcome = round(core).await;
             if let Ok((term, silence)) = outcome {
-                let until_ns = start_ns + nanos(Settings::lease(silence));
+                let until_ns = start_ns + nanos(RaftSettings::read_lease(silence));
                 self.confirmed_ns.fetch_max(until_ns, Ordering::AcqRel);
                 if self.given_up_term.load(Ordering::Acquire) != term {
                     self.until_ns.fetch_max(until_ns, Ordering::AcqRel);
@@ -117,19 +117,19 @@ fn nanos(duration: Duration) -> u64 {
 
 /// Asks all voters whether they still follow this leader. As soon as a majority has confirmed it, returns the term, and
 /// how long at least each node in that majority will vote for no other one.
-async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
+async fn round(core: &RaftNodeState) -> Result<(u64, Duration), RpcError> {
     let Some((vote, membership)) = leading(core) else {
         return Err(core.not_leader());
     };
     let term = vote.leader_id.term;
-    let mut silence = core.settings.vote_silence();
-    let timeout = Settings::lease(silence);
-    let (answers, mut answered) = mpsc::channel(16);
+    let mut silence = core.settings.leader_lease();
+    let timeout = RaftSettings::read_lease(silence);
+    let (responses, mut answered) = mpsc::channel(16);
     let mut granted = vec![core.settings.me.raft_id];
     if is_quorum(&membership, &granted) {
         return Ok((term, silence));
     }
-    if disk_hangs(core) {
+    if disk_is_stalled(core) {
         return Err(RpcError::new(
             ErrorCode::Unavailable,
             "the disk of the leader's log does not answer",
@@ -140,19 +140,19 @@ async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
         .nodes()
         .filter(|(id, _)| **id != core.settings.me.raft_id);
     for (id, node) in others.filter(|(id, _)| membership.voter_ids().any(|voter| voter == **id)) {
-        let (id, peer, answers) = (*id, core.peers.get(*id, node), answers.clone());
+        let (id, peer, responses) = (*id, core.peers.get(*id, node), responses.clone());
         // The round ends with the majority. The remaining calls continue for a moment, to find out whether these peers
         // answer.
         core.tasks.spawn(async move {
-            let answer = network::confirm(&peer, vote, timeout).await;
+            let response = network::confirm(&peer, vote, timeout).await;
             // The round may be over already.
-            drop(answers.send((id, answer)).await);
+            drop(responses.send((id, response)).await);
         });
     }
-    drop(answers);
+    drop(responses);
     let quorum = async {
-        while let Some((id, answer)) = answered.recv().await {
-            match answer {
+        while let Some((id, response)) = answered.recv().await {
+            match response {
                 Ok((AppendEntriesResponse::HigherVote(vote), _)) => {
                     tracing::debug!(%vote, "a newer leader or candidate exists");
                     return Err(core.not_leader());
@@ -176,12 +176,12 @@ async fn round(core: &Core) -> Result<(u64, Duration), RpcError> {
 }
 
 /// Whether the disk of the log does not answer.
-pub(super) fn disk_hangs(core: &Core) -> bool {
-    core.log.silence() > core.settings.disk_patience()
+pub(super) fn disk_is_stalled(core: &RaftNodeState) -> bool {
+    core.log.stall_time() > core.settings.disk_stall_timeout()
 }
 
 /// The vote and the membership under which this node leads.
-pub(crate) fn leading(core: &Core) -> Option<(Vote, StoredMembership)> {
+pub(crate) fn leading(core: &RaftNodeState) -> Option<(Vote, StoredMembership)> {
     let metrics = core.raft.get()?.metrics();
     let metrics = metrics.borrow();
     let mine = metrics.vote.committed
@@ -199,26 +199,26 @@ pub(crate) fn is_quorum(membership: &StoredMembership, granted: &[RaftId]) -> bo
 }
 
 /// Whether other voters answer, but too few. Not judged by the last round, during which one may have returned.
-fn is_followed_by_minority(core: &Core, membership: &StoredMembership) -> bool {
-    let answers = |id| {
+fn is_followed_by_minority(core: &RaftNodeState, membership: &StoredMembership) -> bool {
+    let responses = |id| {
         core.peers
-            .silent(id)
-            .is_some_and(|silent| silent < core.settings.vote_silence())
+            .last_seen(id)
+            .is_some_and(|silent| silent < core.settings.leader_lease())
     };
     let heard: Vec<_> = membership
         .voter_ids()
-        .filter(|id| *id == core.settings.me.raft_id || answers(*id))
+        .filter(|id| *id == core.settings.me.raft_id || responses(*id))
         .collect();
     heard.len() > 1 && !is_quorum(membership, &heard)
 }
 
 /// Makes this leader a follower in a term in which nobody stands yet.
-async fn resign(core: &Core, vote: Vote) {
+async fn resign(core: &RaftNodeState, vote: Vote) {
     let Some(raft) = core.raft.get() else { return };
     tracing::info!("a majority does not answer, but some nodes do: they need another leader");
     // openraft waits for the disk, which may begin to hang just now. The caller must go on, in order to report that.
-    let resigning = handover::let_go(raft, Vote::new(vote.leader_id.term + 1, 0));
-    match tokio::time::timeout(core.settings.election_max, resigning).await {
+    let resigning = leader_transfer::let_go(raft, Vote::new(vote.leader_id.term + 1, 0));
+    match tokio::time::timeout(core.settings.election_timeout_max, resigning).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "cannot resign"),
         Err(_) => tracing::debug!("resigning waits for the disk"),
@@ -226,8 +226,8 @@ async fn resign(core: &Core, vote: Vote) {
 }
 
 /// Renews the lease while this node leads.
-pub(crate) async fn keep(core: std::sync::Arc<Core>) {
-    let mut ticks = tokio::time::interval(core.settings.heartbeat);
+pub(crate) async fn keep(core: std::sync::Arc<RaftNodeState>) {
+    let mut ticks = tokio::time::interval(core.settings.heartbeat_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut changes = core.leadership.subscribe();
     let mut hung = false;
@@ -241,15 +241,15 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
             Ok(()) = changes.changed() => {}
         }
         if std::mem::replace(&mut last, Instant::now()).elapsed()
-            > core.settings.disk_patience() / 2
+            > core.settings.disk_stall_timeout() / 2
         {
-            core.log.excuse_silence();
+            core.log.reset_stall_timer();
         }
-        if disk_hangs(&core) != hung {
+        if disk_is_stalled(&core) != hung {
             hung = !hung;
             let path = core.dir.path().display();
             if hung {
-                tracing::error!(%path, "the disk has not answered for {:?}; check it", core.settings.disk_patience());
+                tracing::error!(%path, "the disk has not answered for {:?}; check it", core.settings.disk_stall_timeout());
             } else {
                 tracing::info!(%path, "the disk answers again");
             }
@@ -258,15 +258,15 @@ pub(crate) async fn keep(core: std::sync::Arc<Core>) {
             Some((vote, membership)) if core.lease.renew(&core).await.is_err() => {
                 // The lease expires by itself.
                 let is_due = unconfirmed.get_or_insert_with(Instant::now).elapsed()
-                    > core.settings.election_max;
-                if is_due && is_followed_by_minority(&core, &membership) && !disk_hangs(&core) {
+                    > core.settings.election_timeout_max;
+                if is_due && is_followed_by_minority(&core, &membership) && !disk_is_stalled(&core) {
                     unconfirmed = None;
                     resign(&core, vote).await;
                 }
             }
             _ => unconfirmed = None,
         }
-        let confirmed = core.lease.held_within(core.settings.election_max);
+        let confirmed = core.lease.held_within(core.settings.election_timeout_max);
         core.confirmed
             .send_if_modified(|was| std::mem::replace(was, confirmed) != confirmed);
     }

@@ -1,16 +1,17 @@
-//! Changes the membership.
+//! Membership changes.
 //!
-//! The membership is in the log, with addresses. A node is added in these steps, and a crash may follow any of them:
+//! The membership, including addresses, is stored in the log. Adding a node takes these steps, each
+//! of which survives a crash:
 //!
-//! | step | crash after it | what happens |
+//! | step | crash | result |
 //! |---|---|---|
 //! | the node waits with `--join` | of the node | it waits again after its restart |
 //! | it is a learner and receives the log | of the node | it continues after its restart; `add` reports no progress |
-//! | | of the leader, or of the client | it stays a learner; running `add` again continues from there, `remove` removes it |
+//! | | of the leader or the client | it stays a learner; `add` resumes, `remove` removes it |
 //! | joint configuration | of the leader | the next leader completes the change ([`complete_changes`]) |
-//! | it is a voter | of any node | the change is done |
+//! | it is a voter | of any node | the change is complete |
 //!
-//! A change is refused if the voters that answer would not be a majority afterwards.
+//! A change is rejected if the reachable voters would not form a quorum afterwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use std::{
 
 use dfs_common::{
     ClusterId, ErrorCode,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::{
     status::RpcError,
@@ -35,39 +36,40 @@ use tokio::sync::mpsc;
 
 use super::{
     Member,
-    bootstrap::{HELLO_TIMEOUT, hello},
-    core::Core,
-    handover::{hand_over, matched},
-    lease, rules,
+    bootstrap::{HANDSHAKE_TIMEOUT, hello},
+    core::RaftNodeState,
+    leader_transfer::{hand_over, matched},
+    lease, feature_version,
     types::{MetaNode, RaftId},
 };
 
 /// How often the progress of a new member is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// If a new member makes no progress for this long, adding it is given up.
+/// Adding a member is aborted if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A learner that lacks at most this many entries becomes a voter, because these are sent within a heartbeat.
+/// A learner is promoted once it lags by at most this many entries, which replicate within a
+/// heartbeat.
 const CATCH_UP_ENTRIES: u64 = 64;
-/// A voter that lacks more entries than this does not count towards the majority when a change is checked. It can
-/// acknowledge nothing new until it has them, which may take a whole snapshot.
+/// A voter that lags by more entries does not count towards the quorum when a change is validated,
+/// because it may need a whole snapshot before it can acknowledge anything.
 const LAG_ENTRIES_MAX: u64 = 1000;
-/// Longest wait until a change of the membership is committed. After that, its outcome is unknown.
+/// Timeout for committing a membership change. After it, the outcome is indeterminate.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of failed snapshots after which a new member counts as stuck.
-const SNAPSHOT_TRIES: usize = 3;
-/// A node that is to be added must answer within this time.
+const SNAPSHOT_ATTEMPTS_MAX: usize = 3;
+/// A node that is being added must respond within this time.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the leader checks whether a change has to be completed.
 const COMPLETION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Progress of a change.
+/// Progress of a membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Step {
-    /// What is being done, in words.
+pub struct MembershipProgress {
+    /// Description of the current step.
     pub what: String,
-    /// Last entry that the new member has.
+    /// Last index replicated on the new member.
     pub have: u64,
-    /// Entry that it must reach.
+    /// Index that the new member must reach.
     pub want: u64,
 }
 
@@ -75,14 +77,14 @@ fn refused(code: ErrorCode, why: impl Into<String>) -> RpcError {
     RpcError::new(code, why)
 }
 
-/// The members as the leader knows them.
-struct Now {
+/// The leader's effective membership.
+struct CurrentMembership {
     voters: BTreeSet<RaftId>,
     nodes: BTreeMap<RaftId, MetaNode>,
 }
 
-impl Now {
-    fn of(core: &Core) -> Result<Self, RpcError> {
+impl CurrentMembership {
+    fn of(core: &RaftNodeState) -> Result<Self, RpcError> {
         let (_, membership) = lease::leading(core).ok_or_else(|| core.not_leader())?;
         let voters = membership.voter_ids().collect();
         Ok(Self {
@@ -94,7 +96,7 @@ impl Now {
         })
     }
 
-    fn named(&self, name: &str) -> Result<RaftId, RpcError> {
+    fn id_of(&self, name: &str) -> Result<RaftId, RpcError> {
         let found = self
             .nodes
             .iter()
@@ -121,11 +123,12 @@ impl Now {
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
-    /// Refuses a change unless a majority of the voters `after` it answers now. They are asked again, because a change
-    /// that relies on a node that has just died could begin but not end. `fresh` has just answered and is not asked.
-    async fn check_majority(
+    /// Rejects a change unless a quorum of the voters in `after` responds now. They are probed
+    /// because a change that depends on a node that just died could start but never commit. `fresh`
+    /// has just responded and is not probed.
+    async fn check_quorum(
         &self,
-        core: &Core,
+        core: &RaftNodeState,
         after: &BTreeSet<RaftId>,
         fresh: Option<RaftId>,
     ) -> Result<(), RpcError> {
@@ -133,10 +136,10 @@ impl Now {
             if *id == core.settings.me.raft_id || Some(*id) == fresh {
                 return Some(*id);
             }
-            let answer = ask(core, *id, self.nodes.get(id)?).await?;
+            let response = probe(core, *id, self.nodes.get(id)?).await?;
             let is_near =
-                answer.last_log_index + LAG_ENTRIES_MAX >= core.log.last_index().unwrap_or(0);
-            (answer.ready && is_near).then_some(*id)
+                response.last_log_index + LAG_ENTRIES_MAX >= core.log.last_index().unwrap_or(0);
+            (response.ready && is_near).then_some(*id)
         });
         let up: BTreeSet<RaftId> = join_all(asked).await.into_iter().flatten().collect();
         if up.len() > after.len() / 2 {
@@ -156,35 +159,36 @@ impl Now {
     }
 }
 
-/// Asks a member about itself. `None` if it does not answer, or another node answers at its address.
-pub(super) async fn ask(core: &Core, id: RaftId, node: &MetaNode) -> Option<HelloResponse> {
+/// Sends a handshake to a member. Returns `None` if it does not respond or another node responds at
+/// its address.
+pub(super) async fn probe(core: &RaftNodeState, id: RaftId, node: &MetaNode) -> Option<HelloResponse> {
     let address = core.peers.member(id, Some(node)).address;
-    let answer = core
+    let response = core
         .peers
         .at(&address)
-        .hello(hello(core), HELLO_TIMEOUT)
+        .handshake(hello(core), HANDSHAKE_TIMEOUT)
         .await
         .ok()?;
-    (answer.raft_id == id && answer.epoch == core.cluster.epoch()).then_some(answer)
+    (response.raft_id == id && response.epoch == core.cluster.epoch()).then_some(response)
 }
 
-/// Makes `new` a voter, and removes the member `replaces` in the same step. Given up if the receiver of `steps` is
-/// dropped before `new` has the log.
+/// Makes `new` a voter and removes the member `replaces` in the same change. Aborts if the receiver
+/// of `steps` is dropped before `new` has caught up.
 pub(crate) async fn add(
-    core: &Arc<Core>,
+    core: &Arc<RaftNodeState>,
     new: Member,
     replaces: Option<&str>,
-    steps: &mpsc::Sender<Step>,
+    steps: &mpsc::Sender<MembershipProgress>,
 ) -> Result<(), RpcError> {
-    core.settled().await;
+    core.wait_for_transfer().await;
     core.serving()?;
     core.lease.renew(core).await?;
-    let _change = core.changing.try_lock().map_err(|_| busy())?;
-    let now = Now::of(core)?;
-    let leaves = replaces.map(|name| now.named(name)).transpose()?;
+    let _change = core.membership_lock.try_lock().map_err(|_| busy())?;
+    let now = CurrentMembership::of(core)?;
+    let leaves = replaces.map(|name| now.id_of(name)).transpose()?;
     if leaves == Some(core.settings.me.raft_id) {
         drop(_change);
-        return step_aside(core).await;
+        return step_down(core).await;
     }
     let known = now.nodes.get(&new.raft_id).cloned();
     check_identity(&now, &new, known.as_ref(), leaves)?;
@@ -193,7 +197,7 @@ pub(crate) async fn add(
     }
     report_step(
         steps,
-        format!("asking {} at {}", new.name, new.address),
+        format!("contacting {} at {}", new.name, new.address),
         0,
         0,
     )
@@ -202,7 +206,7 @@ pub(crate) async fn add(
     let mut after = now.voters.clone();
     after.insert(new.raft_id);
     after.retain(|id| Some(*id) != leaves);
-    now.check_majority(core, &after, Some(new.raft_id)).await?;
+    now.check_quorum(core, &after, Some(new.raft_id)).await?;
     let node = MetaNode {
         name: new.name.clone(),
         address: new.address.clone(),
@@ -210,7 +214,7 @@ pub(crate) async fn add(
     if known.as_ref() != Some(&node) {
         report_step(
             steps,
-            format!("making {} a member without a vote", new.name),
+            format!("adding {} as a learner", new.name),
             0,
             0,
         )
@@ -221,18 +225,19 @@ pub(crate) async fn add(
             true,
         )
         .await?;
-        crash::point(Point::MemberLearner);
+        failpoint::hit(Failpoint::MemberLearner);
     }
     tokio::select! {
         biased;
-        // Whoever interrupts the change may have given a wrong name. Filling a node can take long, and changes nothing.
+        // The operator may have interrupted the command because of a wrong name. Catching up can
+        // take long and is safe to abandon.
         () = steps.closed() => {
-            tracing::info!(name = new.name, "adding a metadata node was interrupted; it stays a member without a vote");
+            tracing::info!(name = new.name, "adding a metadata node was interrupted; it stays a learner");
             return Err(refused(ErrorCode::Unavailable, format!("adding {} was interrupted", new.name)));
         }
-        filled = feed(core, &new, steps) => filled?,
+        filled = wait_for_catch_up(core, &new, steps) => filled?,
     }
-    report_step(steps, format!("giving {} a vote", new.name), 0, 0).await;
+    report_step(steps, format!("promoting {} to voter", new.name), 0, 0).await;
     change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
     tracing::info!(
         name = new.name,
@@ -247,13 +252,13 @@ pub(crate) async fn add(
 }
 
 /// Removes a member. Returns the names of the remaining voters.
-pub(crate) async fn remove(core: &Arc<Core>, name: &str) -> Result<Vec<String>, RpcError> {
-    core.settled().await;
+pub(crate) async fn remove(core: &Arc<RaftNodeState>, name: &str) -> Result<Vec<String>, RpcError> {
+    core.wait_for_transfer().await;
     core.serving()?;
     core.lease.renew(core).await?;
-    let _change = core.changing.try_lock().map_err(|_| busy())?;
-    let now = Now::of(core)?;
-    let id = now.named(name)?;
+    let _change = core.membership_lock.try_lock().map_err(|_| busy())?;
+    let now = CurrentMembership::of(core)?;
+    let id = now.id_of(name)?;
     if !now.voters.contains(&id) {
         change(core, ChangeMembers::RemoveNodes(BTreeSet::from([id])), true).await?;
     } else {
@@ -265,16 +270,16 @@ pub(crate) async fn remove(core: &Arc<Core>, name: &str) -> Result<Vec<String>, 
             );
             return Err(refused(ErrorCode::NotPermitted, why));
         }
-        now.check_majority(core, &after, None).await?;
+        now.check_quorum(core, &after, None).await?;
         if id == core.settings.me.raft_id {
             drop(_change);
-            return step_aside(core).await.map(|()| Vec::new());
+            return step_down(core).await.map(|()| Vec::new());
         }
         change(core, ChangeMembers::ReplaceAllVoters(after), false).await?;
     }
     tracing::info!(name, "a metadata node was removed");
     notify_removed(core, id, now.nodes.get(&id));
-    let left = Now::of(core)?;
+    let left = CurrentMembership::of(core)?;
     Ok(left
         .voters
         .iter()
@@ -283,8 +288,9 @@ pub(crate) async fn remove(core: &Arc<Core>, name: &str) -> Result<Vec<String>, 
         .collect())
 }
 
-/// Hands over the leadership, because the leader itself is to be removed. The caller then asks the new leader.
-async fn step_aside(core: &Arc<Core>) -> Result<(), RpcError> {
+/// Transfers the leadership because the leader itself is being removed. The caller retries on the
+/// new leader.
+async fn step_down(core: &Arc<RaftNodeState>) -> Result<(), RpcError> {
     hand_over(core, None).await?;
     Err(core.not_leader())
 }
@@ -296,30 +302,31 @@ fn busy() -> RpcError {
     )
 }
 
-async fn report_step(steps: &mpsc::Sender<Step>, what: String, have: u64, want: u64) {
-    // Only `add` decides what happens if the client is gone.
-    drop(steps.send(Step { what, have, want }).await);
+async fn report_step(steps: &mpsc::Sender<MembershipProgress>, what: String, have: u64, want: u64) {
+    // `add` handles a disconnected client.
+    drop(steps.send(MembershipProgress { what, have, want }).await);
 }
 
-/// Checks that no other member has the same name, number or address.
+/// Checks that no other member has the same Raft id or address.
 fn check_identity(
-    now: &Now,
+    now: &CurrentMembership,
     new: &Member,
     known: Option<&MetaNode>,
     leaves: Option<RaftId>,
 ) -> Result<(), RpcError> {
     if let Some(node) = known.filter(|node| node.name != new.name) {
         let why = format!(
-            "{} and {} have the same number, {}, which follows from the name: choose another name",
+            "{} and {} have the same raft id, {}, which is derived from the name: choose \
+             another name",
             new.name, node.name, new.raft_id
         );
         return Err(refused(ErrorCode::InvalidArgument, why));
     }
-    let rival = now
+    let conflicting = now
         .nodes
         .iter()
         .find(|(id, node)| **id != new.raft_id && node.address == new.address);
-    if let Some((_, node)) = rival.filter(|(id, _)| Some(**id) != leaves) {
+    if let Some((_, node)) = conflicting.filter(|(id, _)| Some(**id) != leaves) {
         let why = format!("{} is the address of {}", new.address, node.name);
         return Err(refused(ErrorCode::AlreadyExists, why));
     }
@@ -333,60 +340,61 @@ fn check_identity(
     Ok(())
 }
 
-/// Asks a node whether it can be added. If it `is_known`, it is a learner that an interrupted change left behind, so it
-/// may have data.
-async fn check_candidate(core: &Core, new: &Member, is_known: bool) -> Result<(), RpcError> {
+/// Checks that a node can be added. If `is_known`, it is a learner left by an interrupted change
+/// and may have data.
+async fn check_candidate(core: &RaftNodeState, new: &Member, is_known: bool) -> Result<(), RpcError> {
     let Member { name, address, .. } = new;
     let begun = Instant::now();
-    let answer = loop {
+    let response = loop {
         match core
             .peers
             .at(address)
-            .hello(hello(core), HELLO_TIMEOUT)
+            .handshake(hello(core), HANDSHAKE_TIMEOUT)
             .await
         {
-            Ok(answer) => break answer,
+            Ok(response) => break response,
             // The node may still be starting.
             Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(error) => {
                 let why = format!(
-                    "nothing answers at {address} ({error}): start `dfs-meta --name {name} --listen 0.0.0.0:PORT \
-                     --advertise {address} --join ...` there first"
+                    "cannot reach {address} ({error}): start `dfs-meta --name {name} --listen \
+                     0.0.0.0:PORT --advertise {address} --join ...` there first"
                 );
                 return Err(refused(ErrorCode::TimedOut, why));
             }
         }
     };
-    if (answer.raft_id, answer.name.as_str()) != (new.raft_id, name.as_str()) {
+    if (response.raft_id, response.name.as_str()) != (new.raft_id, name.as_str()) {
         let why = format!(
             "the node at {address} is {}, not {name}: check name and address",
-            answer.name
+            response.name
         );
         return Err(refused(ErrorCode::WrongNode, why));
     }
     let ours = core.cluster.get().copied();
-    let theirs = ClusterId::from_slice(&answer.cluster_id).filter(|id| !id.is_zero());
-    if answer.initialized && theirs != ours {
+    let theirs = ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero());
+    if response.initialized && theirs != ours {
         let why = format!(
             "{name} belongs to another cluster{}: empty its data directory and start it with --join",
             theirs.map_or_else(String::new, |id| format!(", {id}"))
         );
         return Err(refused(ErrorCode::WrongCluster, why));
     }
-    let is_former = answer.initialized && answer.epoch != core.cluster.epoch();
-    if (answer.ready && !is_known) || is_former {
+    let is_former = response.initialized && response.epoch != core.cluster.epoch();
+    if (response.ready && !is_known) || is_former {
         let why = format!(
-            "{name} has data of an earlier membership: empty its data directory and start it with --join"
+            "{name} has data from an earlier membership: empty its data directory and start \
+             it with --join"
         );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
-    rules::check_candidate(core, &answer)
+    feature_version::check_candidate(core, &response)
 }
 
 /// Changes the address of a voter whose machine was replaced or renumbered.
-async fn move_voter(core: &Core, now: &Now, new: &Member, node: &MetaNode) -> Result<(), RpcError> {
+async fn move_voter(core: &RaftNodeState, now: &CurrentMembership, new: &Member, node: &MetaNode) -> Result<(), RpcError> {
     let Member {
         raft_id,
         name,
@@ -395,46 +403,46 @@ async fn move_voter(core: &Core, now: &Now, new: &Member, node: &MetaNode) -> Re
     if node.address == *address {
         return Err(refused(
             ErrorCode::AlreadyExists,
-            format!("{name} at {address} is a member already"),
+            format!("{name} at {address} is already a member"),
         ));
     }
     if *raft_id == core.settings.me.raft_id {
         let why = format!(
-            "{name} leads, at {}: restart it with --advertise {address} instead",
+            "{name} is the leader, at {}: restart it with --advertise {address} instead",
             node.address
         );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
     if core
         .peers
-        .silent(*raft_id)
-        .is_some_and(|silent| silent < core.settings.election_max)
+        .last_seen(*raft_id)
+        .is_some_and(|silent| silent < core.settings.election_timeout_max)
     {
         let why = format!(
-            "{name} answers at {}: stop it there before it is moved to {address}",
+            "{name} is still running at {}: stop it before moving it to {address}",
             node.address
         );
         return Err(refused(ErrorCode::NotPermitted, why));
     }
-    let answer = core
+    let response = core
         .peers
         .at(address)
-        .hello(hello(core), HELLO_TIMEOUT)
+        .handshake(hello(core), HANDSHAKE_TIMEOUT)
         .await;
-    let answer = answer.map_err(|error| {
+    let response = response.map_err(|error| {
         refused(
             ErrorCode::TimedOut,
-            format!("nothing answers at {address}: {error}"),
+            format!("cannot reach {address}: {error}"),
         )
     })?;
-    if (answer.raft_id, answer.name.as_str()) != (*raft_id, name.as_str()) {
+    if (response.raft_id, response.name.as_str()) != (*raft_id, name.as_str()) {
         return Err(refused(
             ErrorCode::WrongNode,
-            format!("the node at {address} is {}, not {name}", answer.name),
+            format!("the node at {address} is {}, not {name}", response.name),
         ));
     }
-    rules::check_candidate(core, &answer)?;
-    now.check_majority(core, &now.voters, None).await?;
+    feature_version::check_candidate(core, &response)?;
+    now.check_quorum(core, &now.voters, None).await?;
     let moved = MetaNode {
         name: name.clone(),
         address: address.clone(),
@@ -447,8 +455,8 @@ async fn move_voter(core: &Core, now: &Now, new: &Member, node: &MetaNode) -> Re
     .await
 }
 
-/// Waits until the new member has the log and reports that it is ready.
-async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(), RpcError> {
+/// Waits until the new member has caught up and reports that it is ready.
+async fn wait_for_catch_up(core: &RaftNodeState, new: &Member, steps: &mpsc::Sender<MembershipProgress>) -> Result<(), RpcError> {
     let peer = core.peers.at(&new.address);
     let place = MetaNode {
         name: new.name.clone(),
@@ -464,26 +472,27 @@ async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(
         };
         let want = raft.metrics().borrow().last_log_index.unwrap_or(0);
         let have = matched(core, new.raft_id).unwrap_or(0);
-        report_step(steps, format!("filling {}", new.name), have, want).await;
+        report_step(steps, format!("replicating the log to {}", new.name), have, want).await;
         if have + CATCH_UP_ENTRIES >= want
             && peer
-                .hello(hello(core), HELLO_TIMEOUT)
+                .handshake(hello(core), HANDSHAKE_TIMEOUT)
                 .await
-                .is_ok_and(|answer| answer.ready)
+                .is_ok_and(|response| response.ready)
         {
             return Ok(());
         }
-        let answers = || async { peer.hello(hello(core), HELLO_TIMEOUT).await.is_ok() };
+        let responses = || async { peer.handshake(hello(core), HANDSHAKE_TIMEOUT).await.is_ok() };
         let filled = core.peers.get(new.raft_id, &place);
-        let is_filled = filled.is_filled() && filled.failed_snapshots() - failed < SNAPSHOT_TRIES;
-        if have > best || is_filled && answers().await {
+        let is_filled = filled.is_receiving_snapshot() && filled.failed_snapshots() - failed < SNAPSHOT_ATTEMPTS_MAX;
+        if have > best || is_filled && responses().await {
             best = have;
             since = Instant::now();
         }
         if since.elapsed() > STALL_TIMEOUT {
             let why = format!(
-                "{} has received nothing for {STALL_TIMEOUT:?} (it has entry {have} of {want}); it stays a member without a \
-                 vote. Look at its log; then run the same command again, or `dfsctl meta remove {}`",
+                "{} has made no progress for {STALL_TIMEOUT:?} (it has entry {have} of \
+                 {want}) and stays a learner. Check its log, then run the same command again \
+                 or `dfsctl meta remove {}`",
                 new.name, new.name
             );
             return Err(refused(ErrorCode::TimedOut, why));
@@ -493,7 +502,7 @@ async fn feed(core: &Core, new: &Member, steps: &mpsc::Sender<Step>) -> Result<(
 }
 
 async fn change(
-    core: &Core,
+    core: &RaftNodeState,
     change: ChangeMembers<RaftId, MetaNode>,
     retain: bool,
 ) -> Result<(), RpcError> {
@@ -504,7 +513,8 @@ async fn change(
         tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change, retain)).await;
     let changed = changed.map_err(|_| {
         let why =
-            format!("no majority agreed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` shows whether it took effect");
+            format!("the change was not committed within {CHANGE_TIMEOUT:?}; `dfsctl meta status` \
+             shows whether it took effect");
         refused(ErrorCode::Indeterminate, why)
     })?;
     changed.map(drop).map_err(|error| match error {
@@ -516,8 +526,8 @@ async fn change(
     })
 }
 
-/// Tells a member that it was removed. One that is down finds out when it starts.
-fn notify_removed(core: &Arc<Core>, id: RaftId, node: Option<&MetaNode>) {
+/// Notifies a member of its removal. A member that is down finds out when it starts.
+fn notify_removed(core: &Arc<RaftNodeState>, id: RaftId, node: Option<&MetaNode>) {
     let Some(address) = node.map(|node| core.peers.member(id, Some(node)).address) else {
         return;
     };
@@ -527,15 +537,15 @@ fn notify_removed(core: &Arc<Core>, id: RaftId, node: Option<&MetaNode>) {
             look: true,
             ..hello(&core)
         };
-        if let Err(error) = core.peers.at(&address).hello(request, HELLO_TIMEOUT).await {
-            tracing::debug!(address, %error, "the removed node was not told");
+        if let Err(error) = core.peers.at(&address).handshake(request, HANDSHAKE_TIMEOUT).await {
+            tracing::debug!(address, %error, "cannot notify the removed node");
         }
     });
 }
 
-/// On the leader: completes changes that an earlier leader left unfinished, records new addresses of members that have
-/// moved, and raises the rules after an upgrade.
-pub(crate) async fn complete_changes(core: Arc<Core>) {
+/// Leader task: completes membership changes that an earlier leader left unfinished, records
+/// address changes, and raises the feature version after an upgrade.
+pub(crate) async fn complete_changes(core: Arc<RaftNodeState>) {
     let mut ticks = tokio::time::interval(COMPLETION_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -548,33 +558,33 @@ pub(crate) async fn complete_changes(core: Arc<Core>) {
         }
         let raised = tokio::select! {
             () = core.cancel.cancelled() => return,
-            raised = rules::raise(&core) => raised,
+            raised = feature_version::raise(&core) => raised,
         };
         if let Err(error) = raised {
-            tracing::info!(%error, "the rules of the cluster are not raised yet");
+            tracing::info!(%error, "cannot raise the cluster feature version yet");
         }
-        let Ok(_change) = core.changing.try_lock() else {
+        let Ok(_change) = core.membership_lock.try_lock() else {
             continue;
         };
         if let Err(error) = complete(&core).await {
-            tracing::info!(%error, "a change of the membership is not complete yet");
+            tracing::info!(%error, "cannot complete a membership change yet");
         }
     }
 }
 
-async fn complete(core: &Core) -> Result<(), RpcError> {
+async fn complete(core: &RaftNodeState) -> Result<(), RpcError> {
     let Some((_, membership)) = lease::leading(core) else {
         return Ok(());
     };
     let configs = membership.membership().get_joint_config();
     if let (Some(last), true) = (configs.last(), configs.len() > 1) {
-        tracing::info!("completing a change of the membership");
+        tracing::info!("completing a membership change");
         return change(core, ChangeMembers::ReplaceAllVoters(last.clone()), false).await;
     }
     let me = &core.settings.me;
     let moved = |(id, node): (&RaftId, &MetaNode)| {
-        // A member must know its recorded address to prove its identity. One that lags could move again before it
-        // learns of this change.
+        // A member proves its identity with its recorded address. A lagging member could move again
+        // before it learns of this change.
         let is_near = |id| {
             matched(core, id).unwrap_or(0) + CATCH_UP_ENTRIES >= core.log.last_index().unwrap_or(0)
         };

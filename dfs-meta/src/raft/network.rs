@@ -27,7 +27,7 @@ use tokio::{sync::Notify, task::JoinHandle};
 
 use super::{
     peers::{Call, Peer, Peers},
-    transfer,
+    snapshot_transfer,
     types::{LogId, MetaNode, RaftId, TypeConfig, Vote},
 };
 use crate::fsm::decode_whole;
@@ -93,7 +93,7 @@ struct Large {
     vote: Vote,
     from: Option<LogId>,
     upto: Option<LogId>,
-    answer: JoinHandle<Result<RaftReply, RpcError>>,
+    response: JoinHandle<Result<RaftReply, RpcError>>,
 }
 
 impl Client {
@@ -115,21 +115,21 @@ impl Client {
             .filter(|large| large.vote == rpc.vote && large.from == rpc.prev_log_id);
         let large = self.large.insert(under_way.unwrap_or_else(|| {
             let peer = self.network.peers.get(self.target, &self.node);
-            let answer =
+            let response =
                 tokio::spawn(async move { peer.call(Call::Append, payload, LARGE_TIMEOUT).await });
             Large {
                 vote: rpc.vote,
                 from: rpc.prev_log_id,
                 upto,
-                answer,
+                response,
             }
         }));
         // If this is cancelled, the message stays in `large`.
-        let answer = (&mut large.answer).await;
+        let response = (&mut large.response).await;
         let sent = large.upto;
         self.large = None;
-        let answer = answer.map_err(|e| RpcError::new(ErrorCode::Internal, e.to_string()))??;
-        Ok(match decode(Call::Append, &answer.payload)? {
+        let response = response.map_err(|e| RpcError::new(ErrorCode::Internal, e.to_string()))??;
+        Ok(match decode(Call::Append, &response.payload)? {
             AppendEntriesResponse::Success if sent < upto => {
                 AppendEntriesResponse::PartialSuccess(sent)
             }
@@ -233,10 +233,10 @@ impl RaftNetwork<TypeConfig> for Client {
         let peer = self.peer();
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            sent = transfer::send(&peer, vote, snapshot) => sent.map_err(|error| match error {
-                transfer::SendError::Peer(error) => Unreachable::new(&error).into(),
+            sent = snapshot_transfer::send(&peer, vote, snapshot) => sent.map_err(|error| match error {
+                snapshot_transfer::SendError::Peer(error) => Unreachable::new(&error).into(),
                 // A storage error would stop this node, which has the whole state in memory.
-                transfer::SendError::Local(error) => {
+                snapshot_transfer::SendError::Local(error) => {
                     tracing::error!(%error, "the newest snapshot cannot be read; check the disk. A new one is written");
                     self.network.bad_snapshot.notify_one();
                     Unreachable::new(&error).into()

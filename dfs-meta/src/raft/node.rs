@@ -1,4 +1,4 @@
-//! Starting and stopping the node.
+//! Startup and shutdown of the local Raft node.
 
 use std::{
     sync::{Arc, OnceLock, atomic::AtomicU64},
@@ -13,23 +13,23 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Handle, Leadership,
-    bootstrap::{self, Origin},
-    clock::Clock,
-    core::{Core, Phase},
+    RaftHandle, Leadership,
+    bootstrap::{self, StartupState},
+    clock::ClusterClock,
+    core::{RaftNodeState, Phase},
     data_dir::{DataDir, DataDirError},
-    lease::{self, Lease},
+    lease::{self, ReadLease},
     members,
-    peers::{Belonging, Peers},
+    peers::{ClusterIdentity, Peers},
     proposer,
-    service::Service,
-    settings::Settings,
-    state_machine::Replica,
+    service::RaftRpcService,
+    settings::RaftSettings,
+    state_machine::StateMachine,
 };
 use crate::store::{LogStore, SnapshotDir, StoreError};
 
-/// Time limit for stopping. The process has five seconds in total. One slow step may use most of it: a slow disk takes
-/// seconds for the last write.
+/// Shutdown timeout, out of the process's total of five seconds. The last write to a slow disk may
+/// use most of it.
 const STOP_TIMEOUT: Duration = Duration::from_millis(3600);
 
 /// The node cannot start.
@@ -50,58 +50,59 @@ pub enum StartError {
 }
 
 /// A running node.
-pub struct Node {
-    core: Arc<Core>,
-    service: Service,
+pub struct RaftNode {
+    core: Arc<RaftNodeState>,
+    service: RaftRpcService,
 }
 
-impl Node {
-    /// Opens the data directory and starts the node. A node that has data takes part when this returns. Any other node
-    /// enters the cluster in the background; for this, its [`Node::service`] must be served.
+impl RaftNode {
+    /// Opens the data directory and starts the node. An established member is running when this
+    /// returns. Any other node forms or joins a cluster in the background, which requires
+    /// [`RaftNode::service`] to be served.
     ///
     /// # Errors
-    /// The settings or the data directory cannot be used.
-    pub async fn start(settings: Settings) -> Result<Self, StartError> {
+    /// The settings or the data directory are unusable.
+    pub async fn start(settings: RaftSettings) -> Result<Self, StartError> {
         settings.check().map_err(StartError::Settings)?;
         let opening = settings.clone();
-        let opened = dfs_proto::machine::spawn_blocking(move || open(&opening)).await;
-        let Opened {
+        let opened = dfs_proto::sim_hooks::spawn_blocking(move || open(&opening)).await;
+        let OpenedStorage {
             dir,
             log,
             snapshots,
-            replica,
+            state_machine,
             origin,
         } = opened.map_err(|e| StartError::Raft(e.to_string()))??;
-        let cluster = Arc::new(Belonging::new(dir.cluster(), dir.epoch()));
+        let cluster = Arc::new(ClusterIdentity::new(dir.cluster(), dir.epoch()));
         let (proposals, queue) = mpsc::channel(proposer::QUEUE_MAX);
-        let promised = origin != Origin::Fresh;
+        let promised = origin != StartupState::Fresh;
         let votes_from = Instant::now()
             + if promised {
-                dir.vote_silence()
+                dir.leader_lease()
             } else {
                 Duration::ZERO
             };
-        let core = Arc::new(Core {
-            process: rand::random(),
+        let core = Arc::new(RaftNodeState {
+            incarnation: rand::random(),
             peers: Arc::new(Peers::new(cluster.clone(), &settings.peers)),
             dir: Arc::new(dir),
             cluster,
             log,
-            replica,
-            clock: Clock::default(),
+            state_machine,
+            clock: ClusterClock::default(),
             raft: OnceLock::new(),
             phase: watch::Sender::new(Phase::Starting),
             votes_from,
             heard_ns: AtomicU64::new(0),
-            lease: Lease::default(),
+            lease: ReadLease::default(),
             confirmed: watch::Sender::new(false),
             leadership: watch::Sender::new(Leadership::default()),
             stands_in: Arc::default(),
             bad_snapshot: Arc::default(),
-            handing_over: watch::Sender::new(false),
-            changing: tokio::sync::Mutex::default(),
-            look: Notify::new(),
-            named: Mutex::default(),
+            transferring: watch::Sender::new(false),
+            membership_lock: tokio::sync::Mutex::default(),
+            membership_changed: Notify::new(),
+            discovered_addresses: Mutex::default(),
             serving_term: AtomicU64::new(0),
             proposals,
             fatal: watch::Sender::new(None),
@@ -112,9 +113,9 @@ impl Node {
         core.tasks.spawn(proposer::run(core.clone(), queue));
         core.tasks.spawn(lease::keep(core.clone()));
         core.tasks.spawn(members::complete_changes(core.clone()));
-        let service = Service::new(core.clone(), snapshots);
+        let service = RaftRpcService::new(core.clone(), snapshots);
         let node = Self { core, service };
-        if origin == Origin::Established {
+        if origin == StartupState::Established {
             if let Err(error) = bootstrap::resume(&node.core).await {
                 node.stop().await;
                 return Err(error);
@@ -122,24 +123,24 @@ impl Node {
         } else {
             node.core
                 .tasks
-                .spawn(bootstrap::enter(node.core.clone(), origin));
+                .spawn(bootstrap::form_or_join(node.core.clone(), origin));
         }
         Ok(node)
     }
 
-    /// The interface for the rest of the process.
+    /// Returns a handle for the rest of the process.
     #[must_use]
-    pub fn handle(&self) -> Handle {
-        Handle::new(self.core.clone())
+    pub fn handle(&self) -> RaftHandle {
+        RaftHandle::new(self.core.clone())
     }
 
-    /// The service for other metadata nodes, which has to be added to the listener.
+    /// Returns the gRPC service for other metadata nodes, which the caller must add to its server.
     #[must_use]
-    pub fn service(&self) -> Service {
+    pub fn service(&self) -> RaftRpcService {
         self.service.clone()
     }
 
-    /// Waits until the node cannot continue, and returns the reason.
+    /// Waits for a fatal error and returns it.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -154,7 +155,7 @@ impl Node {
         failed.unwrap_or_else(|| "the node has stopped".into())
     }
 
-    /// Stops the node: everything acknowledged is on disk when this returns.
+    /// Stops the node. Everything acknowledged is on disk when this returns.
     pub async fn stop(&self) {
         let core = &self.core;
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -163,9 +164,9 @@ impl Node {
             match tokio::time::timeout_at(deadline, raft.shutdown()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "the consensus group did not stop cleanly")
+                    tracing::warn!(%error, "Raft did not shut down cleanly")
                 }
-                Err(_) => tracing::warn!("the consensus group did not stop in time"),
+                Err(_) => tracing::warn!("Raft did not shut down in time"),
             }
         }
         core.tasks.close();
@@ -184,39 +185,39 @@ impl Node {
 }
 
 /// The contents of the data directory.
-struct Opened {
+struct OpenedStorage {
     dir: DataDir,
     log: LogStore,
     snapshots: Arc<SnapshotDir>,
-    replica: Replica,
-    origin: Origin,
+    state_machine: StateMachine,
+    origin: StartupState,
 }
 
-fn open(settings: &Settings) -> Result<Opened, StartError> {
+fn open(settings: &RaftSettings) -> Result<OpenedStorage, StartError> {
     let dir = DataDir::open(&settings.data_dir, &settings.me)?;
-    let log = LogStore::open_with(&dir.path().join("raft"), settings.log_file_bytes)?;
+    let log = LogStore::open_with(&dir.path().join("raft"), settings.log_segment_bytes)?;
     let path = dir.path().join("snapshots");
     let snapshots = Arc::new(SnapshotDir::open(&path)?);
     let has_snapshots = !snapshots.is_empty()?;
     if dir.is_complete() && has_snapshots && log.is_blank() {
-        // Its votes and the entries after the snapshot are gone, and a majority may rely on them.
+        // The vote and the entries after the snapshot are gone, and a quorum may depend on them.
         return Err(StoreError::NoLog {
             path: dir.path().join("raft"),
         }
         .into());
     }
-    if dir.vote_silence() < settings.vote_silence() {
-        dir.set_vote_silence(settings.vote_silence())?;
+    if dir.leader_lease() < settings.leader_lease() {
+        dir.set_leader_lease(settings.leader_lease())?;
     }
     let blank = log.is_blank() && !has_snapshots;
-    let replica = Replica::open(snapshots.clone(), &path, log.purged_index(), settings.rules)?;
-    let origin = Origin::of(&dir, blank);
-    tracing::debug!(?origin, last = log.last_index(), applied = ?replica.applied(), "opened the data directory");
-    Ok(Opened {
+    let state_machine = StateMachine::open(snapshots.clone(), &path, log.purged_index(), settings.feature_version_max)?;
+    let origin = StartupState::of(&dir, blank);
+    tracing::debug!(?origin, last = log.last_index(), applied = ?state_machine.applied(), "opened the data directory");
+    Ok(OpenedStorage {
         dir,
         log,
         snapshots,
-        replica,
+        state_machine,
         origin,
     })
 }

@@ -1,7 +1,7 @@
-//! The other metadata nodes: one channel each, and what is known about whether they answer.
+//! Connections to the other metadata nodes, and their reachability.
 //!
-//! Several tasks call a node that is down ten times per second, so only its disappearance and its return are logged,
-//! once each.
+//! Several tasks call a dead node ten times per second, so only transitions between up and down are
+//! logged.
 
 use std::{
     collections::HashMap,
@@ -32,27 +32,27 @@ use super::{
     types::{MetaNode, RaftId},
 };
 
-/// Largest message between metadata nodes in bytes. A message to a follower has a few MiB at most, unless a single
-/// entry is larger. Entries are no larger than what clients may send.
+/// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
+/// unless a single entry is larger; entries are bounded by the client message size.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 96 << 20;
-/// Timeout for connecting, which takes milliseconds within a data centre.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to catch up after a snapshot, or until the next attempt to send one begins.
 const CATCH_UP_TIME: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 60 });
 
-/// The cluster that this node belongs to: its id, which is unknown while the cluster is being formed, and its epoch.
-/// Shared by everything that sends or checks them. The epoch is set before the id.
+/// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. The epoch
+/// is set before the id.
 #[derive(Debug, Default)]
-pub(crate) struct Belonging {
+pub(crate) struct ClusterIdentity {
     id: OnceLock<ClusterId>,
     epoch: AtomicU64,
 }
 
-/// See [`Belonging`].
-pub(crate) type Cluster = Arc<Belonging>;
+/// A shared [`ClusterIdentity`].
+pub(crate) type SharedClusterIdentity = Arc<ClusterIdentity>;
 
-impl Belonging {
-    /// Created from the stamp of the data directory.
+impl ClusterIdentity {
+    /// Creates the identity from the values in the identity file.
     pub(crate) fn new(id: Option<ClusterId>, epoch: u64) -> Self {
         Self {
             id: id.map_or_else(OnceLock::new, OnceLock::from),
@@ -90,36 +90,36 @@ pub(crate) enum Call {
     TakeOver,
 }
 
-/// All peers.
+/// The registry of peers.
 ///
-/// The address of a member is the one in the membership, which all nodes agree on. A member that was started at another
-/// address reports this itself (Hello). The reported address is used until the leader has changed the membership
-/// accordingly. This node's own configuration only helps to find the others at first.
+/// A member's address comes from the replicated membership. A member started at another address
+/// reports it in a handshake, and the reported address is used until the leader has updated the
+/// membership. The configured addresses are only used for discovery.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    cluster: Cluster,
+    cluster: SharedClusterIdentity,
     configured: HashMap<RaftId, Member>,
-    known: Mutex<Known>,
+    known: Mutex<PeerTable>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct PeerTable {
     members: HashMap<RaftId, Arc<Peer>>,
-    /// Addresses that members have reported, with the address that the membership had for them at that time.
-    moved: HashMap<RaftId, Moved>,
+    /// Addresses reported by members, each with the membership address that it overrides.
+    moved: HashMap<RaftId, AddressChange>,
     /// Nodes of unknown identity, by address.
-    asked: HashMap<String, Arc<Peer>>,
+    by_address: HashMap<String, Arc<Peer>>,
 }
 
 #[derive(Debug)]
-struct Moved {
+struct AddressChange {
     to: String,
     from: String,
 }
 
 impl Peers {
-    /// Creates the peers. `configured` are those in the configuration.
-    pub(crate) fn new(cluster: Cluster, configured: &[Member]) -> Self {
+    /// Creates the registry with the peers from the configuration.
+    pub(crate) fn new(cluster: SharedClusterIdentity, configured: &[Member]) -> Self {
         let configured = configured
             .iter()
             .map(|peer| (peer.raft_id, peer.clone()))
@@ -136,7 +136,7 @@ impl Peers {
         self.describe(&self.known(), id, node)
     }
 
-    fn describe(&self, known: &Known, id: RaftId, node: Option<&MetaNode>) -> Member {
+    fn describe(&self, known: &PeerTable, id: RaftId, node: Option<&MetaNode>) -> Member {
         let configured = self.configured.get(&id);
         let name = node
             .map(|node| &node.name)
@@ -170,10 +170,10 @@ impl Peers {
         }
     }
 
-    /// The node at `address`, to ask for its identity.
+    /// Returns the peer at `address`, for handshakes with a node of unknown identity.
     pub(crate) fn at(&self, address: &str) -> Arc<Peer> {
         let mut known = self.known();
-        if let Some(peer) = known.asked.get(address) {
+        if let Some(peer) = known.by_address.get(address) {
             return peer.clone();
         }
         let member = Member {
@@ -182,12 +182,12 @@ impl Peers {
             address: address.to_owned(),
         };
         let peer = Arc::new(Peer::new(member, self.cluster.clone()));
-        known.asked.insert(address.to_owned(), peer.clone());
+        known.by_address.insert(address.to_owned(), peer.clone());
         peer
     }
 
-    /// Records that a member answered at `address` or called from there.
-    pub(crate) fn found(&self, id: RaftId, node: &MetaNode, address: &str) {
+    /// Records that a member was seen at `address`.
+    pub(crate) fn record_address(&self, id: RaftId, node: &MetaNode, address: &str) {
         let mut known = self.known();
         if node.address == address || address.is_empty() {
             known.moved.remove(&id);
@@ -204,7 +204,7 @@ impl Peers {
             );
             known.moved.insert(
                 id,
-                Moved {
+                AddressChange {
                     to: address.to_owned(),
                     from: node.address.clone(),
                 },
@@ -222,32 +222,33 @@ impl Peers {
             .map(|moved| moved.to.clone())
     }
 
-    /// How long ago the peer last answered; `None` if it never did.
-    pub(crate) fn silent(&self, id: RaftId) -> Option<Duration> {
-        self.known().members.get(&id)?.silent()
+    /// Time since the peer's last response; `None` if it has never responded.
+    pub(crate) fn last_seen(&self, id: RaftId) -> Option<Duration> {
+        self.known().members.get(&id)?.last_seen()
     }
 
-    /// Whether any member needs the entries after a snapshot that it is being sent, or was sent a moment ago.
+    /// Whether any member is receiving a snapshot, or just did, and therefore needs the entries
+    /// after it.
     pub(crate) fn need_log(&self) -> bool {
         self.known().members.values().any(|peer| peer.needs_log())
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, PeerTable> {
         self.known.lock()
     }
 }
 
-/// Increases a counter as long as it exists.
-struct Counted<'a>(&'a AtomicUsize);
+/// Increments a counter for its lifetime.
+struct CountGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Counted<'a> {
+impl<'a> CountGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -260,23 +261,23 @@ const DOWN: u8 = 2;
 #[derive(Debug)]
 pub(crate) struct Peer {
     member: Member,
-    cluster: Cluster,
+    cluster: SharedClusterIdentity,
     client: Option<RaftServiceClient<Channel>>,
     state: AtomicU8,
-    made: Instant,
-    /// Snapshots that are being sent to it or loaded there.
+    created: Instant,
+    /// Number of snapshots being sent to or installed on the peer.
     snapshots: AtomicUsize,
     failed_snapshots: AtomicUsize,
-    /// Whether it refused the last snapshot, although it may answer everything else.
-    refuses_snapshots: AtomicBool,
-    /// When the last snapshot ended, like `heard_ms`.
-    filled_ms: AtomicU64,
-    /// When it last answered, in milliseconds after `made`, plus one; 0 for never.
-    heard_ms: AtomicU64,
+    /// Whether the peer rejected the last snapshot. It may still respond to other calls.
+    rejects_snapshots: AtomicBool,
+    /// When the last snapshot transfer ended, encoded like `last_seen_ms`.
+    snapshot_ended_ms: AtomicU64,
+    /// Time of the last response, in milliseconds after `created` plus one; 0 for never.
+    last_seen_ms: AtomicU64,
 }
 
 impl Peer {
-    fn new(member: Member, cluster: Cluster) -> Self {
+    fn new(member: Member, cluster: SharedClusterIdentity) -> Self {
         let client = match transport::connect(&member.address, CONNECT_TIMEOUT) {
             Ok(channel) => Some(
                 RaftServiceClient::new(channel)
@@ -293,12 +294,12 @@ impl Peer {
             cluster,
             client,
             state: AtomicU8::new(UNKNOWN),
-            made: Instant::now(),
+            created: Instant::now(),
             snapshots: AtomicUsize::new(0),
             failed_snapshots: AtomicUsize::new(0),
-            refuses_snapshots: AtomicBool::new(false),
-            filled_ms: AtomicU64::new(0),
-            heard_ms: AtomicU64::new(0),
+            rejects_snapshots: AtomicBool::new(false),
+            snapshot_ended_ms: AtomicU64::new(0),
+            last_seen_ms: AtomicU64::new(0),
         }
     }
 
@@ -315,7 +316,7 @@ impl Peer {
     ) -> Result<RaftReply, RpcError> {
         let mut request = self.request(payload.into());
         request.handover = matches!(call, Call::HandoverVote);
-        self.with_client(timeout, |mut client| async move {
+        self.call_tracked(timeout, |mut client| async move {
             match call {
                 Call::Append => client.append_entries(request).await,
                 Call::Vote | Call::HandoverVote => client.vote(request).await,
@@ -331,37 +332,39 @@ impl Peer {
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
         timeout: Duration,
     ) -> Result<RaftReply, RpcError> {
-        let _counted = Counted::new(&self.snapshots);
+        let _counted = CountGuard::new(&self.snapshots);
         let was_down = self.is_down();
         let installed = self
-            .ask(timeout, |mut client| async move {
+            .call_untracked(timeout, |mut client| async move {
                 client.install_snapshot(parts).await
             })
             .await;
-        let refusal = installed
+        let rejection = installed
             .as_ref()
             .err()
             .filter(|error| !error.code.is_retryable());
-        match refusal {
-            // Not noted as its disappearance: its next answer to another call would be noted as its return.
+        match rejection {
+            // Do not mark the peer as down: its next response to another call would be logged as a
+            // recovery.
             Some(error) => {
-                if !self.refuses_snapshots.swap(true, Ordering::Relaxed) {
+                if !self.rejects_snapshots.swap(true, Ordering::Relaxed) {
                     let Member {
                         name: peer,
                         address,
                         ..
                     } = &self.member;
-                    tracing::warn!(peer, address, %error, "a metadata node that lags cannot load a snapshot");
+                    tracing::warn!(peer, address, %error, "a lagging metadata node cannot install a snapshot");
                 }
             }
-            None => self.note(installed.as_ref().err()),
+            None => self.record_result(installed.as_ref().err()),
         }
         if installed.is_ok() {
-            self.refuses_snapshots.store(false, Ordering::Relaxed);
+            self.rejects_snapshots.store(false, Ordering::Relaxed);
         }
-        // A peer that is away, or refuses, is offered a snapshot again and again. The log must not grow until that ends.
-        if installed.is_ok() || !was_down && refusal.is_none() {
-            self.filled_ms.store(self.now_ms(), Ordering::Relaxed);
+        // Snapshots to a peer that is down or rejects them are retried indefinitely, and must not
+        // block log purging.
+        if installed.is_ok() || !was_down && rejection.is_none() {
+            self.snapshot_ended_ms.store(self.now_ms(), Ordering::Relaxed);
         }
         installed.inspect_err(|_| {
             self.failed_snapshots.fetch_add(1, Ordering::Relaxed);
@@ -373,20 +376,20 @@ impl Peer {
         self.failed_snapshots.load(Ordering::Relaxed)
     }
 
-    /// Whether it refused the last snapshot.
-    pub(crate) fn refuses_snapshots(&self) -> bool {
-        self.refuses_snapshots.load(Ordering::Relaxed)
+    /// Whether the peer rejected the last snapshot.
+    pub(crate) fn rejects_snapshots(&self) -> bool {
+        self.rejects_snapshots.load(Ordering::Relaxed)
     }
 
-    /// Whether a snapshot is being sent to it or loaded there.
-    pub(crate) fn is_filled(&self) -> bool {
+    /// Whether a snapshot is being sent to or installed on the peer.
+    pub(crate) fn is_receiving_snapshot(&self) -> bool {
         self.snapshots.load(Ordering::Relaxed) > 0
     }
 
     fn needs_log(&self) -> bool {
-        self.is_filled()
+        self.is_receiving_snapshot()
             || self
-                .since(&self.filled_ms)
+                .since(&self.snapshot_ended_ms)
                 .is_some_and(|ago| ago < CATCH_UP_TIME)
     }
 
@@ -395,13 +398,13 @@ impl Peer {
         self.state.load(Ordering::Relaxed) == DOWN
     }
 
-    /// Asks who it is and what it knows.
-    pub(crate) async fn hello(
+    /// Exchanges identity and membership with the peer.
+    pub(crate) async fn handshake(
         &self,
         request: HelloRequest,
         timeout: Duration,
     ) -> Result<HelloResponse, RpcError> {
-        self.with_client(
+        self.call_tracked(
             timeout,
             |mut client| async move { client.hello(request).await },
         )
@@ -412,7 +415,7 @@ impl Peer {
     pub(crate) async fn would_vote(&self, timeout: Duration) -> Result<bool, RpcError> {
         let request = self.request(Bytes::new());
         Ok(self
-            .ask(timeout, |mut client| async move {
+            .call_untracked(timeout, |mut client| async move {
                 client.pre_vote(request).await
             })
             .await?
@@ -437,8 +440,8 @@ impl Peer {
         }
     }
 
-    /// Makes a call, and notes whether the peer answers.
-    async fn with_client<T, F>(
+    /// Makes a call and records whether the peer responded.
+    async fn call_tracked<T, F>(
         &self,
         timeout: Duration,
         f: impl FnOnce(RaftServiceClient<Channel>) -> F,
@@ -446,12 +449,12 @@ impl Peer {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let result = self.ask(timeout, f).await;
-        self.note(result.as_ref().err());
+        let result = self.call_untracked(timeout, f).await;
+        self.record_result(result.as_ref().err());
         result
     }
 
-    async fn ask<T, F>(
+    async fn call_untracked<T, F>(
         &self,
         timeout: Duration,
         f: impl FnOnce(RaftServiceClient<Channel>) -> F,
@@ -462,52 +465,52 @@ impl Peer {
         let Some(client) = self.client.clone() else {
             return Err(RpcError::new(
                 ErrorCode::InvalidArgument,
-                format!("{:?} is no address", self.member.address),
+                format!("{:?} is not a valid address", self.member.address),
             ));
         };
         match tokio::time::timeout(timeout, f(client)).await {
-            Ok(answer) => answer.map(Response::into_inner).map_err(RpcError::from),
+            Ok(response) => response.map(Response::into_inner).map_err(RpcError::from),
             Err(_) => Err(RpcError::new(
                 ErrorCode::TimedOut,
-                format!("no answer within {timeout:?}"),
+                format!("no response within {timeout:?}"),
             )),
         }
     }
 
-    fn note(&self, error: Option<&RpcError>) {
+    fn record_result(&self, error: Option<&RpcError>) {
         let peer = &self.member.name;
         let address = &self.member.address;
         match error {
-            // An error with one of dfs's own codes is an answer.
+            // Any other error code was sent by the peer.
             Some(error)
                 if !matches!(error.code, ErrorCode::TimedOut | ErrorCode::Indeterminate) =>
             {
                 let state = self.state.swap(DOWN, Ordering::Relaxed);
                 if state != DOWN && error.code != ErrorCode::Unavailable {
-                    tracing::warn!(peer, address, %error, "a metadata node refuses this one");
+                    tracing::warn!(peer, address, %error, "a metadata node rejects requests from this node");
                 }
             }
             Some(error) => {
                 if self.state.swap(DOWN, Ordering::Relaxed) == UP {
-                    tracing::info!(peer, address, %error, "metadata node does not answer");
+                    tracing::info!(peer, address, %error, "metadata node is unreachable");
                 }
             }
             None => {
-                self.heard_ms.store(self.now_ms(), Ordering::Relaxed);
+                self.last_seen_ms.store(self.now_ms(), Ordering::Relaxed);
                 if self.state.swap(UP, Ordering::Relaxed) != UP {
-                    tracing::info!(peer, address, "metadata node answers");
+                    tracing::info!(peer, address, "metadata node is reachable");
                 }
             }
         }
     }
 
-    fn silent(&self) -> Option<Duration> {
-        self.since(&self.heard_ms)
+    fn last_seen(&self) -> Option<Duration> {
+        self.since(&self.last_seen_ms)
     }
 
-    /// Milliseconds after `made`, plus one.
+    /// Milliseconds since `created`, plus one.
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.made.elapsed().as_millis())
+        u64::try_from(self.created.elapsed().as_millis())
             .unwrap_or(u64::MAX)
             .saturating_add(1)
     }
@@ -516,7 +519,7 @@ impl Peer {
     fn since(&self, ms: &AtomicU64) -> Option<Duration> {
         let ms = ms.load(Ordering::Relaxed).checked_sub(1)?;
         Some(
-            self.made
+            self.created
                 .elapsed()
                 .saturating_sub(Duration::from_millis(ms)),
         )

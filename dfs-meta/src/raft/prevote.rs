@@ -16,36 +16,36 @@ use dfs_common::{ErrorCode, clock::boot_now_ns};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{MissedTickBehavior, interval_at};
 
-use super::{core::Core, lease};
+use super::{core::RaftNodeState, lease};
 
 /// Whether this node votes for no other one, because it has just heard from a leader or leads itself.
-pub(super) fn has_leader(core: &Core) -> bool {
+pub(super) fn has_leader(core: &RaftNodeState) -> bool {
     let committed = core
         .raft
         .get()
         .is_some_and(|raft| raft.metrics().borrow().vote.committed);
     let silent_ns = boot_now_ns().saturating_sub(core.heard_ns.load(Ordering::Acquire));
-    let follows = committed && Duration::from_nanos(silent_ns) < core.settings.vote_silence();
+    let follows = committed && Duration::from_nanos(silent_ns) < core.settings.leader_lease();
     follows || core.lease.held_within(Duration::ZERO)
 }
 
 /// Lets this node stand for election while it would be elected, until the node stops.
-pub(super) async fn keep(core: Arc<Core>) {
+pub(super) async fn keep(core: Arc<RaftNodeState>) {
     let me = core.settings.me.raft_id;
-    let timeout = core.settings.vote_silence();
-    let mut ticks = interval_at(core.votes_from, core.settings.heartbeat / 2);
+    let timeout = core.settings.leader_lease();
+    let mut ticks = interval_at(core.votes_from, core.settings.heartbeat_interval / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut would_vote = BTreeSet::from([me]);
     // Each voter is asked on its own, so that one that hangs does not delay the answers of the others.
     let mut asked = BTreeSet::new();
-    let mut answers = FuturesUnordered::new();
+    let mut responses = FuturesUnordered::new();
     loop {
         let is_tick = tokio::select! {
             () = core.cancel.cancelled() => return,
             _ = ticks.tick() => true,
-            Some((id, answer)) = answers.next() => {
+            Some((id, response)) = responses.next() => {
                 asked.remove(&id);
-                if answer { would_vote.insert(id) } else { would_vote.remove(&id) };
+                if response { would_vote.insert(id) } else { would_vote.remove(&id) };
                 false
             }
         };
@@ -64,12 +64,12 @@ pub(super) async fn keep(core: Arc<Core>) {
             {
                 if asked.insert(*id) {
                     let (id, peer) = (*id, core.peers.get(*id, node));
-                    answers.push(async move {
-                        let answer = peer.would_vote(timeout).await;
+                    responses.push(async move {
+                        let response = peer.would_vote(timeout).await;
                         // A node with an older release does not know the question.
                         (
                             id,
-                            answer.unwrap_or_else(|error| error.code == ErrorCode::Incompatible),
+                            response.unwrap_or_else(|error| error.code == ErrorCode::Incompatible),
                         )
                     });
                 }

@@ -1,8 +1,7 @@
-//! Gathers commands into entries.
+//! Batches commands into log entries (group commit).
 //!
-//! openraft appends and flushes each proposal separately, one after the other. So commands that arrive while an entry
-//! is being written are gathered into the next one. Under load, an entry has dozens of commands; a single command does
-//! not have to wait.
+//! Commands that arrive while earlier entries are in flight share the next entry. Under load an
+//! entry has dozens of commands, while a lone command is proposed immediately.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,25 +11,25 @@ use openraft::error::ClientWriteError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::{
-    core::Core,
+    core::RaftNodeState,
     peers::MESSAGE_BYTES_MAX,
-    types::{Applied, Raft},
+    types::{BatchOutcomes, Raft},
 };
 use crate::fsm::{Batch, Command, Outcome};
 
-/// Most commands that wait to be gathered.
+/// Maximum number of queued commands.
 pub(crate) const QUEUE_MAX: usize = 4096;
-/// Most entries in progress at a time. One is being flushed while the next is gathered; more would only make the
-/// entries smaller.
+/// Maximum number of uncommitted entries. More would only make the batches smaller.
 const IN_FLIGHT_MAX: usize = 2;
-/// Most commands in one entry.
+/// Maximum number of commands in one entry.
 const COMMANDS_MAX: usize = 512;
-/// Most encoded bytes of the commands in one entry, unless a single one is larger. A follower flushes this much well
-/// within a heartbeat.
+/// Maximum encoded size of the commands in one entry, unless a single command is larger. A follower
+/// flushes this much well within a heartbeat.
 const BYTES_MAX: usize = 1 << 20;
-/// Largest encoded command. Its entry must fit into a message to the followers, or nothing after it could be agreed on.
+/// Maximum encoded size of a command. An entry that does not fit in a message would block all later
+/// commits.
 const COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 3 * 2;
-/// A command that is not applied within this time is answered as indeterminate.
+/// A command that is not applied within this time fails with `Indeterminate`.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A queued command.
@@ -41,14 +40,14 @@ pub(crate) struct Proposal {
 }
 
 /// Queues a command and waits for its outcome.
-pub(crate) async fn propose(core: &Core, command: Command) -> Result<Outcome, RpcError> {
-    core.settled().await;
+pub(crate) async fn propose(core: &RaftNodeState, command: Command) -> Result<Outcome, RpcError> {
+    core.wait_for_transfer().await;
     core.serving()?;
     let size = postcard::serialize_with_flavor(&command, postcard::ser_flavors::Size::default());
-    let bytes = size.map_err(|e| RpcError::new(ErrorCode::Internal, format!("command: {e}")))?;
+    let bytes = size.map_err(|e| RpcError::new(ErrorCode::Internal, format!("cannot encode the command: {e}")))?;
     if bytes > COMMAND_BYTES_MAX {
         let message =
-            format!("the change has {bytes} bytes, at most {COMMAND_BYTES_MAX} are possible");
+            format!("the change has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}");
         return Err(RpcError::new(ErrorCode::TooLarge, message));
     }
     let deadline = tokio::time::Instant::now() + DEADLINE;
@@ -80,28 +79,28 @@ pub(crate) async fn propose(core: &Core, command: Command) -> Result<Outcome, Rp
     match tokio::time::timeout_at(deadline, outcome).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => Err(indeterminate(core, "the node is stopping")),
-        Err(_) => Err(indeterminate(core, "not agreed on within the deadline")),
+        Err(_) => Err(indeterminate(core, "the change was not committed within the deadline")),
     }
 }
 
-fn indeterminate(core: &Core, why: &str) -> RpcError {
+fn indeterminate(core: &RaftNodeState, why: &str) -> RpcError {
     RpcError {
         leader: core.not_leader().leader,
         ..RpcError::new(ErrorCode::Indeterminate, why)
     }
 }
 
-/// Gathers and proposes until the node stops.
-pub(crate) async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Proposal>) {
+/// Batches and proposes commands until the node stops.
+pub(crate) async fn run(core: Arc<RaftNodeState>, mut queue: mpsc::Receiver<Proposal>) {
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let mut gatherer = Gatherer {
-        held: None,
+    let mut batcher = Batcher {
+        overflow: None,
         last_ns: 0,
     };
     loop {
         let next = async {
-            let first = match gatherer.held.take() {
-                Some(held) => held,
+            let first = match batcher.overflow.take() {
+                Some(overflow) => overflow,
                 None => queue.recv().await?,
             };
             let slot = slots.clone().acquire_owned().await.ok()?;
@@ -114,24 +113,24 @@ pub(crate) async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Proposal>) {
                 None => return,
             },
         };
-        let (batch, replies) = gatherer.gather(&core, first, &mut queue);
+        let (batch, replies) = batcher.next_batch(&core, first, &mut queue);
         submit(&core, batch, replies, slot).await;
     }
 }
 
 type Replies = Vec<oneshot::Sender<Result<Outcome, RpcError>>>;
 
-struct Gatherer {
+struct Batcher {
     /// A command that did not fit into the last entry.
-    held: Option<Proposal>,
+    overflow: Option<Proposal>,
     /// Time of the last entry.
     last_ns: i64,
 }
 
-impl Gatherer {
-    fn gather(
+impl Batcher {
+    fn next_batch(
         &mut self,
-        core: &Core,
+        core: &RaftNodeState,
         first: Proposal,
         queue: &mut mpsc::Receiver<Proposal>,
     ) -> (Batch, Replies) {
@@ -140,12 +139,13 @@ impl Gatherer {
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(proposal) = next.take().or_else(|| queue.try_recv().ok()) {
-            // The caller has given up and was told that the outcome is unknown, so the command need not be proposed.
+            // The caller has timed out with an indeterminate outcome, so the command can be
+            // skipped.
             if proposal.reply.is_closed() {
                 continue;
             }
             if !commands.is_empty() && bytes + proposal.bytes > BYTES_MAX {
-                self.held = Some(proposal);
+                self.overflow = Some(proposal);
                 break;
             }
             bytes += proposal.bytes;
@@ -155,8 +155,8 @@ impl Gatherer {
                 break;
             }
         }
-        // Time in the log never runs backwards, whatever the clocks of successive leaders say.
-        self.last_ns = core.clock.now_ns(self.last_ns.max(core.replica.now_ns()));
+        // Log timestamps are monotonic, whatever the clocks of successive leaders say.
+        self.last_ns = core.clock.now_ns(self.last_ns.max(core.state_machine.now_ns()));
         (
             Batch {
                 now_ns: self.last_ns,
@@ -169,42 +169,42 @@ impl Gatherer {
 }
 
 /// Proposes a batch. A separate task delivers its outcomes.
-async fn submit(core: &Arc<Core>, batch: Batch, replies: Replies, slot: OwnedSemaphorePermit) {
+async fn submit(core: &Arc<RaftNodeState>, batch: Batch, replies: Replies, slot: OwnedSemaphorePermit) {
     if batch.commands.is_empty() {
         return;
     }
-    core.settled().await;
+    core.wait_for_transfer().await;
     let (term, raft) = match (core.serving(), core.raft.get()) {
         (Ok(term), Some(raft)) => (term, raft),
-        (Err(error), _) => return refuse(replies, &error),
-        (Ok(_), None) => return refuse(replies, &core.not_leader()),
+        (Err(error), _) => return fail_all(replies, &error),
+        (Ok(_), None) => return fail_all(replies, &core.not_leader()),
     };
-    // openraft keeps the order of these calls.
-    let answer = match raft.client_write_ff(Arc::new(batch)).await {
-        Ok(answer) => answer,
-        Err(fatal) => return refuse(replies, &indeterminate(core, &fatal.to_string())),
+    // openraft preserves the order of these calls.
+    let response = match raft.client_write_ff(Arc::new(batch)).await {
+        Ok(response) => response,
+        Err(fatal) => return fail_all(replies, &indeterminate(core, &fatal.to_string())),
     };
     let core = core.clone();
     core.clone().tasks.spawn(async move {
-        let answer = tokio::select! {
-            answer = answer => answer.map_err(|_| "the node is stopping".to_owned()),
+        let response = tokio::select! {
+            response = response => response.map_err(|_| "the node is stopping".to_owned()),
             () = leadership_ends(&core, term) => Err("the leader was replaced".to_owned()),
-            () = tokio::time::sleep(DEADLINE) => Err("not agreed on within the deadline".to_owned()),
+            () = tokio::time::sleep(DEADLINE) => Err("the change was not committed within the deadline".to_owned()),
         };
-        match answer {
-            Ok(Ok(write)) => hand_out(&core, write.data, replies),
+        match response {
+            Ok(Ok(write)) => deliver_outcomes(&core, write.data, replies),
             // The entry may already have been in the log when another leader took over, and may survive on other nodes.
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
-                refuse(replies, &indeterminate(&core, "the leader was replaced"));
+                fail_all(replies, &indeterminate(&core, "the leader was replaced"));
             }
-            Ok(Err(error)) => refuse(replies, &indeterminate(&core, &error.to_string())),
-            Err(why) => refuse(replies, &indeterminate(&core, &why)),
+            Ok(Err(error)) => fail_all(replies, &indeterminate(&core, &error.to_string())),
+            Err(why) => fail_all(replies, &indeterminate(&core, &why)),
         }
         drop(slot);
     });
 }
 
-async fn leadership_ends(core: &Core, term: u64) {
+async fn leadership_ends(core: &RaftNodeState, term: u64) {
     let mut leadership = core.leadership.subscribe();
     // The sender lives as long as the core.
     drop(
@@ -214,11 +214,11 @@ async fn leadership_ends(core: &Core, term: u64) {
     );
 }
 
-fn hand_out(core: &Core, applied: Applied, replies: Replies) {
+fn deliver_outcomes(core: &RaftNodeState, applied: BatchOutcomes, replies: Replies) {
     if applied.0.len() != replies.len() {
-        let message = format!("{} outcomes of {} commands", applied.0.len(), replies.len());
+        let message = format!("got {} outcomes for {} commands", applied.0.len(), replies.len());
         tracing::error!("{message}");
-        return refuse(
+        return fail_all(
             replies,
             &RpcError {
                 code: ErrorCode::Internal,
@@ -227,38 +227,38 @@ fn hand_out(core: &Core, applied: Applied, replies: Replies) {
         );
     }
     for (reply, outcome) in replies.into_iter().zip(applied.0) {
-        // The caller may have given up.
+        // The caller may have timed out.
         drop(reply.send(Ok(outcome)));
     }
 }
 
-fn refuse(replies: Replies, error: &RpcError) {
+fn fail_all(replies: Replies, error: &RpcError) {
     for reply in replies {
         drop(reply.send(Err(error.clone())));
     }
 }
 
-/// Proposes the commands that give the cluster its id and its first settings. Bypasses the queue, because nothing else
-/// is proposed before that.
-pub(crate) async fn name_cluster(
-    core: &Core,
+/// Proposes the commands that set the cluster id and initial settings. Bypasses the queue, which
+/// accepts nothing before the cluster has an id.
+pub(crate) async fn init_cluster(
+    core: &RaftNodeState,
     raft: &Raft,
     commands: Vec<Command>,
 ) -> Result<(), String> {
-    let now_ns = core.clock.now_ns(core.replica.now_ns());
+    let now_ns = core.clock.now_ns(core.state_machine.now_ns());
     let batch = Batch {
         now_ns,
         entropy: rand::random(),
         commands,
     };
-    let answer = raft
+    let response = raft
         .client_write_ff(Arc::new(batch))
         .await
         .map_err(|e| e.to_string())?;
-    let answer = tokio::time::timeout(DEADLINE, answer)
+    let response = tokio::time::timeout(DEADLINE, response)
         .await
         .map_err(|e| e.to_string())?;
-    let written = answer
+    let written = response
         .map_err(|e| e.to_string())?
         .map_err(|e| e.to_string())?;
     match written.data.0.into_iter().next() {

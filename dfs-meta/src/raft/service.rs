@@ -26,14 +26,14 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    bootstrap::recorded,
-    core::{Core, Phase},
-    handover,
-    identity::{Claim, recognize},
-    lease::disk_hangs,
+    bootstrap::recorded_address,
+    core::{RaftNodeState, Phase},
+    leader_transfer,
+    identity::{IdentityClaim, verify_claim},
+    lease::disk_is_stalled,
     peers::MESSAGE_BYTES_MAX,
     prevote::has_leader,
-    transfer::Receiver,
+    snapshot_transfer::SnapshotReceiver,
     types::{Raft, RaftId, TypeConfig, Vote},
 };
 use crate::{
@@ -43,16 +43,16 @@ use crate::{
 
 /// The service, to be added to the node's listener.
 #[derive(Clone)]
-pub struct Service {
-    core: Arc<Core>,
-    receiver: Arc<Receiver>,
+pub struct RaftRpcService {
+    core: Arc<RaftNodeState>,
+    receiver: Arc<SnapshotReceiver>,
 }
 
-impl Service {
-    pub(crate) fn new(core: Arc<Core>, snapshots: Arc<SnapshotDir>) -> Self {
+impl RaftRpcService {
+    pub(crate) fn new(core: Arc<RaftNodeState>, snapshots: Arc<SnapshotDir>) -> Self {
         Self {
             core,
-            receiver: Arc::new(Receiver::new(snapshots)),
+            receiver: Arc::new(SnapshotReceiver::new(snapshots)),
         }
     }
 
@@ -101,7 +101,7 @@ impl Service {
             return Err(RpcError::new(ErrorCode::WrongCluster, message));
         }
         // The node could not answer, and each message would wait for the disk in memory.
-        if disk_hangs(&self.core) {
+        if disk_is_stalled(&self.core) {
             let message = format!("the disk of {} does not answer", me.name);
             return Err(RpcError::new(ErrorCode::Unavailable, message));
         }
@@ -127,7 +127,7 @@ impl Service {
         Ok(())
     }
 
-    async fn about_me(&self, asking: &HelloRequest) -> HelloResponse {
+    async fn handshake_response(&self, asking: &HelloRequest) -> HelloResponse {
         let core = &self.core;
         let me = &core.settings.me;
         let mut hello = HelloResponse {
@@ -149,10 +149,10 @@ impl Service {
             epoch: core.cluster.epoch(),
             address: me.address.clone(),
             ready: *core.phase.borrow() == Phase::Member,
-            process: core.process,
-            recorded: recorded(core),
-            rules: core.replica.peek(State::rules),
-            rules_max: core.settings.rules,
+            process: core.incarnation,
+            recorded: recorded_address(core),
+            rules: core.state_machine.read_local(State::rules),
+            rules_max: core.settings.feature_version_max,
             ..HelloResponse::default()
         };
         let Some(raft) = core.raft.get() else {
@@ -197,12 +197,12 @@ impl Service {
             && asking.epoch == hello.epoch
             && check_address(&asking.address).is_ok()
         {
-            let claim = Claim {
-                process: asking.process,
+            let claim = IdentityClaim {
+                incarnation: asking.process,
                 address: &asking.address,
                 recorded: &asking.recorded,
             };
-            hello.rival = recognize(core, id, node, claim).await.unwrap_or_default();
+            hello.rival = verify_claim(core, id, node, claim).await.unwrap_or_default();
         }
         hello.leading = core.serving().is_ok() && core.lease.renew(core).await.is_ok();
         hello
@@ -232,8 +232,8 @@ fn decode<T: DeserializeOwned>(payload: &Bytes) -> Result<T, RpcError> {
         .map_err(|e| RpcError::new(ErrorCode::InvalidArgument, format!("message: {e}")))
 }
 
-fn reply<T: Serialize>(answer: &T) -> Result<Response<RaftReply>, Status> {
-    let payload = postcard::to_allocvec(answer)
+fn reply<T: Serialize>(response: &T) -> Result<Response<RaftReply>, Status> {
+    let payload = postcard::to_allocvec(response)
         .map_err(|e| Status::from(RpcError::new(ErrorCode::Internal, format!("answer: {e}"))))?;
     Ok(Response::new(RaftReply {
         payload: payload.into(),
@@ -246,7 +246,7 @@ fn stopped(error: impl ToString) -> RpcError {
 }
 
 #[tonic::async_trait]
-impl RaftService for Service {
+impl RaftService for RaftRpcService {
     async fn append_entries(
         &self,
         request: Request<RaftRequest>,
@@ -255,15 +255,15 @@ impl RaftService for Service {
         let raft = self.check(&request)?;
         let rpc: AppendEntriesRequest<TypeConfig> = decode(&request.payload)?;
         check_term(raft, &rpc.vote)?;
-        let answer = raft
+        let response = raft
             .append_entries(rpc)
             .await
             .map_err(|e: RaftError<RaftId>| stopped(e))?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.core.heard_ns.store(boot_now_ns(), Ordering::Release);
         }
-        let mut reply = reply(&answer)?;
-        let silence = self.core.settings.vote_silence().as_millis();
+        let mut reply = reply(&response)?;
+        let silence = self.core.settings.leader_lease().as_millis();
         reply.get_mut().vote_silence_ms = u32::try_from(silence).unwrap_or(u32::MAX);
         Ok(reply)
     }
@@ -275,23 +275,23 @@ impl RaftService for Service {
         let rpc: VoteRequest<RaftId> = decode(&request.payload)?;
         check_term(raft, &rpc.vote)?;
         if request.handover {
-            handover::let_go(raft, rpc.vote).await?;
+            leader_transfer::let_go(raft, rpc.vote).await?;
         }
-        let answer = raft
+        let response = raft
             .vote(rpc)
             .await
             .map_err(|e: RaftError<RaftId>| stopped(e))?;
-        if answer.vote_granted {
+        if response.vote_granted {
             // If this node leads, no promise kept it from voting. So its lease ends here, before the other node can be
             // elected.
-            let until = answer.vote.leader_id.term;
+            let until = response.vote.leader_id.term;
             let ended = |term| (term <= until).then_some(0);
             let _ = self
                 .core
                 .serving_term
                 .fetch_update(Ordering::AcqRel, Ordering::Acquire, ended);
         }
-        reply(&answer)
+        reply(&response)
     }
 
     async fn install_snapshot(
@@ -306,12 +306,12 @@ impl RaftService for Service {
         let raft = self.check(&header)?;
         let received = self.receiver.receive(&header, parts).await?;
         check_term(raft, &received.vote)?;
-        let answer = raft
+        let response = raft
             .install_full_snapshot(received.vote, received.snapshot)
             .await
             .map_err(stopped)?;
-        drop(received.turn);
-        reply(&answer)
+        drop(received.permit);
+        reply(&response)
     }
 
     async fn hello(
@@ -320,9 +320,9 @@ impl RaftService for Service {
     ) -> Result<Response<HelloResponse>, Status> {
         let request = request.into_inner();
         if request.look {
-            self.core.look.notify_one();
+            self.core.membership_changed.notify_one();
         }
-        Ok(Response::new(self.about_me(&request).await))
+        Ok(Response::new(self.handshake_response(&request).await))
     }
 
     async fn take_over(
@@ -334,7 +334,7 @@ impl RaftService for Service {
         self.may_vote(true)?;
         let vote: Vote = decode(&request.payload)?;
         check_term(raft, &vote)?;
-        handover::stand(&self.core, raft, vote).await?;
+        leader_transfer::stand(&self.core, raft, vote).await?;
         reply(&())
     }
 

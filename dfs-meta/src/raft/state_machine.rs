@@ -1,9 +1,10 @@
-//! The replica: the pure state machine with its position in the log, driven by openraft.
+//! The Raft state machine: the metadata state with its log position, driven by openraft.
 //!
-//! Entries are applied under the write lock; reads take the read lock. A snapshot is made from a clone of the state,
-//! which takes constant time, and is written by a blocking thread while more entries are applied. Entries that change
-//! very many records are also applied to a clone by a blocking thread. Otherwise, this node would not answer for
-//! seconds, and the others would elect another leader, which would have to apply the same entries.
+//! Entries are applied under the write lock; reads take the read lock. A snapshot is taken from a
+//! constant-time clone of the state and written on a blocking thread while apply continues. Entries
+//! that touch very many records are also applied to a clone on a blocking thread. Otherwise this
+//! node would be unresponsive for seconds, and the others would elect a new leader that has to
+//! apply the same entries.
 
 use std::{
     cell::Cell,
@@ -17,7 +18,7 @@ use std::{
 
 use dfs_common::{
     ClusterId, SessionId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
@@ -27,69 +28,68 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::{
-    changes::Changes,
-    types::{Applied, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+    change_feed::ChangeFeed,
+    types::{BatchOutcomes, Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
 };
 use crate::{
     fsm::{Change, State},
-    store::{Head, SnapshotDir, SnapshotFile, StoreError},
+    store::{SnapshotHeader, SnapshotDir, SnapshotFile, StoreError},
 };
 
 /// The state with its position in the log.
 #[derive(Default)]
-struct Position {
+struct AppliedState {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// Time of the last batch applied, nanoseconds since the Unix epoch.
+    /// Timestamp of the last applied batch, in nanoseconds since the Unix epoch.
     now_ns: i64,
     /// The newest snapshot on disk.
     snapshot: Option<SnapshotMeta>,
 }
 
 thread_local! {
-    /// Whether this thread is reading a position.
+    /// Whether this thread holds a read guard.
     static READING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Read access to a position. A thread must not read twice at the same time: the second read would wait for a writer
-/// that waits for the first one. This is too rare to show in tests, so it is asserted.
-struct Reading<'a>(RwLockReadGuard<'a, Position>);
+/// A read guard. Recursive read locking deadlocks if a writer arrives in between. That is too rare
+/// to show up in tests, so it is asserted.
+struct ReadGuard<'a>(RwLockReadGuard<'a, AppliedState>);
 
-impl Deref for Reading<'_> {
-    type Target = Position;
+impl Deref for ReadGuard<'_> {
+    type Target = AppliedState;
 
-    fn deref(&self) -> &Position {
+    fn deref(&self) -> &AppliedState {
         &self.0
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         READING.set(false);
     }
 }
 
-/// The replica. Clones share the same state.
+/// The state machine. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct Replica {
-    position: Arc<RwLock<Position>>,
-    /// The same time as in `position`, available even while the state is being read.
+pub(crate) struct StateMachine {
+    applied_state: Arc<RwLock<AppliedState>>,
+    /// Copy of the applied state's timestamp that can be read without the lock.
     now_ns: Arc<AtomicI64>,
     snapshots: Arc<SnapshotDir>,
-    /// The highest rules that this node knows.
-    rules: u32,
+    /// The highest feature version that this node supports.
+    feature_version_max: u32,
     /// Number of the newest event in the state.
     newest_event: Arc<watch::Sender<u64>>,
-    pub(crate) changes: Arc<Changes>,
+    pub(crate) changes: Arc<ChangeFeed>,
 }
 
-impl Replica {
-    /// Restores the newest readable snapshot. openraft replays the log, as long as it follows `rules` or lower ones.
-    /// Blocks on the disk.
+impl StateMachine {
+    /// Loads the newest readable snapshot; openraft then replays the log. Blocks on the disk.
     ///
     /// # Errors
-    /// The disk failed, or there is a gap between the newest readable snapshot and the log.
+    /// An I/O error, or a gap between the newest readable snapshot and the log.
     pub(crate) fn open(
         snapshots: Arc<SnapshotDir>,
         path: &std::path::Path,
@@ -108,7 +108,7 @@ impl Replica {
                 found: found.unwrap_or(0),
             });
         }
-        let position = restored.map_or_else(Position::default, |(head, state)| Position {
+        let position = restored.map_or_else(AppliedState::default, |(head, state)| AppliedState {
             state,
             applied: head.meta.last_log_id,
             membership: head.meta.last_membership.clone(),
@@ -116,42 +116,42 @@ impl Replica {
             snapshot: Some(head.meta),
         });
         let newest_event = Arc::new(watch::Sender::new(position.state.last_event()));
-        let changes = Arc::new(Changes::new());
+        let changes = Arc::new(ChangeFeed::new());
         let now_ns = Arc::new(AtomicI64::new(position.now_ns));
         Ok(Self {
-            position: Arc::new(RwLock::new(position)),
+            applied_state: Arc::new(RwLock::new(position)),
             now_ns,
             snapshots,
-            rules,
+            feature_version_max: rules,
             newest_event,
             changes,
         })
     }
 
     /// Runs `f` on the state.
-    pub(crate) fn peek<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+    pub(crate) fn read_local<R>(&self, f: impl FnOnce(&State) -> R) -> R {
         f(&self.read().state)
     }
 
-    /// The state with the position of its last entry.
-    pub(crate) fn freeze(&self) -> (State, Option<LogId>) {
+    /// Returns a clone of the state with the id of its last entry.
+    pub(crate) fn clone_state(&self) -> (State, Option<LogId>) {
         let position = self.read();
         (position.state.clone(), position.applied)
     }
 
-    /// Position of the last entry applied.
+    /// Id of the last applied entry.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.read().applied
     }
 
-    /// Time of the last batch applied.
+    /// Timestamp of the last applied batch.
     pub(crate) fn now_ns(&self) -> i64 {
         self.now_ns.load(Ordering::Acquire)
     }
 
-    /// To be called when the newest snapshot could not be read.
-    pub(crate) fn distrust_snapshot(&self) {
-        self.snapshots.distrust_newest();
+    /// Records that the newest snapshot is unreadable.
+    pub(crate) fn mark_snapshot_unreadable(&self) {
+        self.snapshots.mark_newest_unreadable();
     }
 
     /// Size of the newest snapshot on disk, 0 if there is none.
@@ -164,7 +164,7 @@ impl Replica {
         self.read().state.cluster_id()
     }
 
-    /// Number of the newest event, and notifications of its changes.
+    /// Subscribes to the sequence number of the newest event.
     pub(crate) fn newest_event(&self) -> watch::Receiver<u64> {
         self.newest_event.subscribe()
     }
@@ -174,16 +174,16 @@ impl Replica {
             .send_if_modified(|last| std::mem::replace(last, number) != number);
     }
 
-    fn read(&self) -> Reading<'_> {
+    fn read(&self) -> ReadGuard<'_> {
         assert!(
             !READING.replace(true),
-            "a thread reads the state once at a time"
+            "the state lock is not reentrant"
         );
-        Reading(self.position.read())
+        ReadGuard(self.applied_state.read())
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Position> {
-        self.position.write()
+    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
+        self.applied_state.write()
     }
 
     async fn blocking<R: Send + 'static>(
@@ -191,18 +191,18 @@ impl Replica {
         f: impl FnOnce(&SnapshotDir) -> Result<R, StoreError> + Send + 'static,
     ) -> std::io::Result<R> {
         let snapshots = self.snapshots.clone();
-        let done = dfs_proto::machine::spawn_blocking(move || f(&snapshots)).await;
+        let done = dfs_proto::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
         Ok(done.map_err(std::io::Error::other)??)
     }
 
-    /// Applies `entries` to a clone of the state while others read the old one, and then replaces the old one. Only the
-    /// caller changes the state, so no change is lost.
-    async fn apply_beside(&self, entries: Vec<Entry>) -> std::io::Result<Vec<Applied>> {
+    /// Applies `entries` to a clone of the state while readers use the original, then swaps the
+    /// two. The caller is the only writer, so no change is lost.
+    async fn apply_on_clone(&self, entries: Vec<Entry>) -> std::io::Result<Vec<BatchOutcomes>> {
         let mut position = {
             let now = self.read();
             let state = now.state.clone();
             let membership = now.membership.clone();
-            Position {
+            AppliedState {
                 state,
                 membership,
                 applied: now.applied,
@@ -214,21 +214,21 @@ impl Replica {
             let done = position.apply_all(entries);
             (position, done)
         };
-        let (made, done) = dfs_proto::machine::spawn_blocking(work)
+        let (made, done) = dfs_proto::sim_hooks::spawn_blocking(work)
             .await
             .map_err(std::io::Error::other)?;
         let mut position = self.write();
         // A snapshot may have been written in the meantime.
         let snapshot = position.snapshot.take();
-        let old = std::mem::replace(&mut *position, Position { snapshot, ..made });
+        let old = std::mem::replace(&mut *position, AppliedState { snapshot, ..made });
         let applied = self.publish(&position, done);
         drop(position);
-        drop(dfs_proto::machine::spawn_blocking(move || drop(old)));
+        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(old)));
         Ok(applied)
     }
 
-    /// Publishes the time and the changes that clients watch. The caller holds the lock of the state.
-    fn publish(&self, position: &Position, done: Done) -> Vec<Applied> {
+    /// Updates the timestamp and the change feed. The caller holds the write lock.
+    fn publish(&self, position: &AppliedState, done: ApplyOutput) -> Vec<BatchOutcomes> {
         self.now_ns.store(position.now_ns, Ordering::Release);
         self.changes.append(done.changed);
         done.applied
@@ -236,7 +236,7 @@ impl Replica {
 
     async fn install(&self, meta: SnapshotMeta, mut snapshot: SnapshotFile) -> std::io::Result<()> {
         if self.applied() >= meta.last_log_id {
-            tracing::info!(%meta, "a snapshot that is not newer than the state is ignored");
+            tracing::info!(%meta, "ignoring a snapshot that is not newer than the state");
             return Ok(());
         }
         let expected = meta.clone();
@@ -245,7 +245,7 @@ impl Replica {
                 let (head, state) = snapshot.take()?;
                 if head.meta.last_log_id != expected.last_log_id {
                     let path = "received".into();
-                    let reason = format!("it holds {}, announced was {expected}", head.meta);
+                    let reason = format!("it holds {}, but {expected} was announced", head.meta);
                     return Err(StoreError::Snapshot { path, reason });
                 }
                 dir.adopt(snapshot, &expected)?;
@@ -260,26 +260,27 @@ impl Replica {
             position.membership = meta.last_membership.clone();
             position.snapshot = Some(meta);
             self.publish_newest_event(state.last_event());
-            self.changes.restart();
+            self.changes.reset();
             std::mem::replace(&mut position.state, state)
         };
-        crash::point(Point::SnapshotInstalled);
+        failpoint::hit(Failpoint::SnapshotInstalled);
         // Freeing millions of tree nodes takes a while.
-        drop(dfs_proto::machine::spawn_blocking(move || drop(old)));
+        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(old)));
         Ok(())
     }
 }
 
-/// Most chunk records that are changed under the lock of the state. All readers wait for this, for some milliseconds.
+/// Maximum number of chunk records changed under the write lock, which blocks readers for a few
+/// milliseconds.
 const BLOCKING_CHUNKS_MAX: u64 = 5_000;
 
 /// Result of applying entries.
-struct Done {
-    applied: Vec<Applied>,
+struct ApplyOutput {
+    applied: Vec<BatchOutcomes>,
     changed: Vec<(Option<SessionId>, Change)>,
 }
 
-impl Position {
+impl AppliedState {
     fn weight(&self, entries: &[Entry]) -> u64 {
         let weight = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(batch) => self.state.weight(batch),
@@ -288,8 +289,9 @@ impl Position {
         entries.iter().map(weight).sum()
     }
 
-    /// The first of `entries` that follows higher rules than `known`, or sets them, with those rules.
-    fn beyond(&self, entries: &[Entry], known: u32) -> Option<(LogId, u32)> {
+    /// Returns the first entry that requires or sets a feature version above `known`, with that
+    /// version.
+    fn first_unsupported(&self, entries: &[Entry], known: u32) -> Option<(LogId, u32)> {
         let needed = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(batch) => self.state.rules_after(batch),
             EntryPayload::Blank | EntryPayload::Membership(_) => self.state.rules(),
@@ -300,23 +302,23 @@ impl Position {
             .find(|(_, rules)| *rules > known)
     }
 
-    fn apply_all(&mut self, entries: Vec<Entry>) -> Done {
+    fn apply_all(&mut self, entries: Vec<Entry>) -> ApplyOutput {
         let mut changed = Vec::new();
         let applied = entries
             .into_iter()
             .map(|entry| self.apply(entry, &mut changed))
             .collect();
-        Done { applied, changed }
+        ApplyOutput { applied, changed }
     }
 
-    fn apply(&mut self, entry: Entry, changed: &mut Vec<(Option<SessionId>, Change)>) -> Applied {
+    fn apply(&mut self, entry: Entry, changed: &mut Vec<(Option<SessionId>, Change)>) -> BatchOutcomes {
         self.applied = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => Applied::default(),
+            EntryPayload::Blank => BatchOutcomes::default(),
             EntryPayload::Normal(batch) => {
                 self.state.pass_time(self.now_ns, batch.now_ns);
                 self.now_ns = self.now_ns.max(batch.now_ns);
-                Applied(
+                BatchOutcomes(
                     self.state.apply_with_changes(&batch, |session, change| {
                         changed.push((session, change))
                     }),
@@ -324,47 +326,47 @@ impl Position {
             }
             EntryPayload::Membership(membership) => {
                 if membership.get_joint_config().len() > 1 {
-                    crash::point(Point::MembershipJoint);
+                    failpoint::hit(Failpoint::MembershipJoint);
                 }
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Applied::default()
+                BatchOutcomes::default()
             }
         }
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Replica {
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         let position = self.read();
         Ok((position.applied, position.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<BatchOutcomes>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let (is_long, beyond) = {
+        let (is_long, first_unsupported) = {
             let now = self.read();
             (
                 now.weight(&entries) > BLOCKING_CHUNKS_MAX,
-                now.beyond(&entries, self.rules),
+                now.first_unsupported(&entries, self.feature_version_max),
             )
         };
-        if let Some((log_id, found)) = beyond {
-            // This node would go on with another state than the others. The error stops it; with the right program, it
-            // continues from here.
-            let error = StoreError::Rules {
+        if let Some((log_id, found)) = first_unsupported {
+            // Applying the entry would make this node diverge. The error stops the node; after an
+            // upgrade it continues from here.
+            let error = StoreError::FeatureVersion {
                 found,
-                known: self.rules,
+                known: self.feature_version_max,
             };
             return Err(StorageIOError::apply(log_id, &error).into());
         }
         let applied = if is_long {
-            self.apply_beside(entries)
+            self.apply_on_clone(entries)
                 .await
                 .map_err(|e| StorageIOError::write_state_machine(&e))?
         } else {
@@ -372,12 +374,12 @@ impl RaftStateMachine<TypeConfig> for Replica {
             let done = position.apply_all(entries);
             self.publish(&position, done)
         };
-        let newest = self.peek(State::last_event);
+        let newest = self.read_local(State::last_event);
         self.publish_newest_event(newest);
         Ok(applied)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let position = self.read();
         let index = position.applied.map_or(0, |id| id.index);
         let meta = SnapshotMeta {
@@ -388,10 +390,10 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let now_ns = position.now_ns;
         let state = position.state.clone();
         drop(position);
-        Builder {
-            head: Head { meta, now_ns },
+        SnapshotBuilder {
+            head: SnapshotHeader { meta, now_ns },
             state,
-            replica: self.clone(),
+            state_machine: self.clone(),
         }
     }
 
@@ -429,17 +431,17 @@ impl RaftStateMachine<TypeConfig> for Replica {
     }
 }
 
-/// How often free space is checked while there is none for a snapshot.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a snapshot is retried while the disk is full.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Writes one snapshot.
-pub(crate) struct Builder {
-    head: Head,
+pub(crate) struct SnapshotBuilder {
+    head: SnapshotHeader,
     state: State,
-    replica: Replica,
+    state_machine: StateMachine,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         let state = std::mem::take(&mut self.state);
         let started = std::time::Instant::now();
@@ -448,31 +450,32 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             let head = self.head.clone();
             let state = state.clone();
             let written = self
-                .replica
+                .state_machine
                 .blocking(move |dir| dir.write(&head, &state))
                 .await;
             match written.map_err(|e| StorageIOError::write_snapshot(Some(meta.signature()), &e))? {
                 Some(snapshot) => break snapshot,
-                // An error would stop this node, and also all others whose disks are as small. Meanwhile, the log can
-                // still grow.
+                // An error would stop this node, and every other node with an equally small disk.
+                // The log can still grow meanwhile.
                 None => {
                     tracing::error!(
-                        "the disk is full: there is no room for a snapshot of the metadata, so the log grows; make room on it"
+                        "cannot write a metadata snapshot: the disk is full, and the log \
+                         keeps growing; free some space"
                     );
-                    tokio::time::sleep(ROOM_CHECK_INTERVAL).await;
+                    tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
                 }
             }
         };
         let index = meta.last_log_id.map_or(0, |id| id.index);
         tracing::info!(index, bytes = snapshot.length(), elapsed = ?started.elapsed(), "snapshot written");
-        let mut position = self.replica.write();
+        let mut position = self.state_machine.write();
         if position.snapshot.as_ref().and_then(|s| s.last_log_id) <= meta.last_log_id {
             position.snapshot = Some(meta.clone());
         }
         drop(position);
-        // This also frees the old versions of everything that has changed in the meantime. It may take long, and this
-        // thread has other tasks to serve.
-        drop(dfs_proto::machine::spawn_blocking(move || drop(state)));
+        // Dropping the clone frees the old versions of everything that changed meanwhile, which can
+        // take long.
+        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(state)));
         Ok(Snapshot {
             meta,
             snapshot: Box::new(snapshot),
@@ -558,10 +561,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_behind_unknown_rules_are_not_applied() {
+    async fn unsupported_feature_version_stops_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let entry = |index, commands| {
             let payload = EntryPayload::Normal(Arc::new(Batch {
                 now_ns: 1,
@@ -577,36 +580,36 @@ mod tests {
             client_id: Uuid([9; 16]),
             description: String::new(),
         };
-        replica
+        state_machine
             .apply([entry(1, vec![Command::SetRules { rules: RULES }])])
             .await
             .expect("known");
-        let before = replica.freeze();
+        let before = state_machine.clone_state();
         let set = vec![session(), Command::SetRules { rules: RULES + 1 }];
-        let error = replica
+        let error = state_machine
             .apply([entry(2, vec![session()]), entry(3, set)])
             .await
             .expect_err("unknown")
             .to_string();
         assert!(
-            error.contains("by rules 3, this dfs-meta knows rules up to 2. Nothing was changed"),
+            error.contains("feature version 3, but this dfs-meta supports only up to 2. Nothing was changed"),
             "{error}"
         );
-        assert!(replica.freeze() == before);
-        // With a program that knows them, it continues from there.
-        replica
+        assert!(state_machine.clone_state() == before);
+        // Applying continues from the same position.
+        state_machine
             .apply([entry(2, vec![session()])])
             .await
             .expect("known");
-        assert_eq!(replica.peek(|state| state.sessions().count()), 1);
+        assert_eq!(state_machine.read_local(|state| state.sessions().count()), 1);
     }
 
     #[tokio::test]
-    async fn what_was_removed_does_not_age_by_a_leap_of_time() {
+    async fn clock_jump_does_not_age_garbage() {
         const HOUR_NS: i64 = 3600 * 1_000_000_000;
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let mut apply = async |index, now_ns, commands| {
             let payload = EntryPayload::Normal(Arc::new(Batch {
                 now_ns,
@@ -617,13 +620,13 @@ mod tests {
                 log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
                 payload,
             };
-            replica.apply([entry]).await.expect("applied");
-            replica.peek(|state| {
+            state_machine.apply([entry]).await.expect("applied");
+            state_machine.read_local(|state| {
                 let aged = state.aged(state.garbage(), now_ns, 60_000_000_000);
                 (state.garbage().count(), aged.count())
             })
         };
-        // The clock of the first leader is a day behind, that of the second one is right.
+        // The first leader's clock is a day behind; the second leader's is correct.
         let start_ns = 1000 * HOUR_NS;
         assert_eq!(apply(1, start_ns, commands()).await, (1, 0));
         let corrected_ns = start_ns + 24 * HOUR_NS;
@@ -639,10 +642,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_applied_beside_everything_else_comes_to_the_same() {
+    async fn apply_on_clone_matches_inline_apply() {
         let tmp = tempfile::tempdir().expect("tmp");
         let snapshots = Arc::new(SnapshotDir::open(tmp.path()).expect("opens"));
-        let mut replica = Replica::open(snapshots, tmp.path(), None, RULES).expect("empty");
+        let mut state_machine = StateMachine::open(snapshots, tmp.path(), None, RULES).expect("empty");
         let mut alone = State::default();
         for (index, command) in (1..).zip(commands()) {
             let batch = Arc::new(Batch {
@@ -655,13 +658,13 @@ mod tests {
                 log_id,
                 payload: EntryPayload::Normal(batch.clone()),
             };
-            let is_long = replica.peek(|state| state.weight(&batch)) > BLOCKING_CHUNKS_MAX;
-            assert_eq!(is_long, index >= 7, "the large file, and its removal");
-            let applied = replica.apply([entry]).await.expect("applied");
+            let is_long = state_machine.read_local(|state| state.weight(&batch)) > BLOCKING_CHUNKS_MAX;
+            assert_eq!(is_long, index >= 7, "only the commit and the unlink of the large file are expensive");
+            let applied = state_machine.apply([entry]).await.expect("applied");
             assert_eq!(applied[0].0, alone.apply(&batch));
             assert!(applied[0].0.iter().all(Result::is_ok), "{applied:?}");
             assert_eq!(
-                (replica.applied(), replica.now_ns()),
+                (state_machine.applied(), state_machine.now_ns()),
                 (Some(log_id), batch.now_ns)
             );
         }
@@ -670,11 +673,11 @@ mod tests {
             state.write_snapshot(&mut bytes).expect("in memory");
             bytes
         };
-        assert!(replica.peek(bytes) == bytes(&alone));
+        assert!(state_machine.read_local(bytes) == bytes(&alone));
         assert_eq!(
-            replica.peek(|state| state.counters().garbage_chunks),
+            state_machine.read_local(|state| state.counters().garbage_chunks),
             BLOCKING_CHUNKS_MAX + 1
         );
-        assert_eq!(*replica.newest_event().borrow(), alone.last_event());
+        assert_eq!(*state_machine.newest_event().borrow(), alone.last_event());
     }
 }

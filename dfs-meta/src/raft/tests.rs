@@ -1,7 +1,7 @@
-//! Tests of whole groups in one process, over real connections.
+//! Tests of whole Raft groups in one process, over real connections.
 
 mod group;
-mod rules;
+mod feature_version;
 
 use std::{
     collections::HashSet,
@@ -20,69 +20,69 @@ use dfs_proto::{
     v1::{HelloRequest, RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient},
 };
 use futures::future::join_all;
-use group::{Group, LIMIT, open_session, restart};
+use group::{Group, TIMEOUT, open_session, restart};
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{
-    Handle, Node, Settings,
+    RaftHandle, RaftNode, RaftSettings,
     core::Phase,
-    handover, identity, members, remains, rescue,
+    leader_transfer, identity, members, inspect, rescue,
     types::{MetaNode, SnapshotMeta, Vote},
-    watcher::Cut,
+    leadership::Compaction,
 };
 use crate::{control, fsm::Command};
 
 fn sessions(group: &Group, at: usize) -> usize {
-    group.handle(at).peek(|state| state.sessions().count())
+    group.handle(at).read_local(|state| state.sessions().count())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_of_one_forms_serves_and_comes_back() {
+async fn single_node_forms_serves_and_restarts() {
     let mut group = Group::start(1).await;
     let session = group.open_session().await;
     let cluster = group
         .handle(0)
         .cluster_id()
-        .expect("it is named before it serves others");
+        .expect("a serving cluster has an id");
     group.stop(0).await;
     group.restart(0).await;
     assert_eq!(group.leader().await, 0);
     assert_eq!(group.handle(0).cluster_id(), Some(cluster));
     let there = group
         .handle(0)
-        .read(|state| state.session(session).is_some())
+        .read_linearizable(|state| state.session(session).is_some())
         .await
         .unwrap();
-    assert!(there, "what was acknowledged is there");
+    assert!(there, "acknowledged changes survive");
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_elect_agree_and_replace_their_leader() {
+async fn three_nodes_elect_commit_and_fail_over() {
     let mut group = Group::start(3).await;
     let first = group.open_session().await;
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;
     let mut leadership = group.handle(follower).leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.leader.is_some()))
+    timeout(TIMEOUT, leadership.wait_for(|now| now.leader.is_some()))
         .await
-        .expect("hears of the leader")
+        .expect("learns the leader")
         .unwrap();
-    let refused = open_session(group.handle(follower), Uuid::random(), "")
+    let rejected = open_session(group.handle(follower), Uuid::random(), "")
         .await
         .unwrap_err();
-    assert_eq!(refused.code, ErrorCode::NotLeader);
+    assert_eq!(rejected.code, ErrorCode::NotLeader);
     assert_eq!(
-        refused.leader,
+        rejected.leader,
         Some(group.settings(leader).me.address),
-        "it says who leads"
+        "the error names the leader"
     );
-    let refused = group.handle(follower).read(|_| ()).await.unwrap_err();
-    assert_eq!(refused.code, ErrorCode::NotLeader);
+    let rejected = group.handle(follower).read_linearizable(|_| ()).await.unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::NotLeader);
 
-    let leader = timeout(LIMIT, async {
+    let leader = timeout(TIMEOUT, async {
         loop {
             let leader = group.leader().await;
             if group
@@ -97,13 +97,13 @@ async fn three_nodes_elect_agree_and_replace_their_leader() {
         }
     })
     .await
-    .expect("all of them vote and answer");
+    .expect("all members are reachable voters");
     group.stop(leader).await;
     let next = group.leader().await;
     assert_ne!(next, leader);
     let there = group
         .handle(next)
-        .read(|state| state.session(first).is_some())
+        .read_linearizable(|state| state.session(first).is_some())
         .await
         .unwrap();
     assert!(there, "the new leader has what the old one acknowledged");
@@ -118,7 +118,7 @@ async fn three_nodes_elect_agree_and_replace_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_whole_group_comes_back() {
+async fn whole_group_restarts() {
     let mut group = Group::start(3).await;
     let session = group.open_session().await;
     for at in 0..3 {
@@ -131,7 +131,7 @@ async fn a_whole_group_comes_back() {
     assert!(
         group
             .handle(leader)
-            .read(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.session(session).is_some())
             .await
             .unwrap()
     );
@@ -139,7 +139,7 @@ async fn a_whole_group_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_lags_is_sent_a_snapshot() {
+async fn lagging_follower_receives_snapshot() {
     let mut group = Group::start_with(3, 200).await;
     let lagging = (group.leader().await + 1) % 3;
     group.stop(lagging).await;
@@ -147,7 +147,7 @@ async fn a_follower_that_lags_is_sent_a_snapshot() {
         group.open_session().await;
     }
     // Snapshot and purge follow automatically. Any new entry makes the leader check again.
-    let purged = timeout(LIMIT, async {
+    let purged = timeout(TIMEOUT, async {
         loop {
             let leader = group.leader().await;
             let status = group.handle(leader).status();
@@ -167,7 +167,7 @@ async fn a_follower_that_lags_is_sent_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
+async fn leader_rewrites_unreadable_snapshot() {
     let mut group = Group::start_limited(3, 8192, 64 << 10).await;
     let damage = |path: &Path| {
         fs::write(
@@ -179,13 +179,13 @@ async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
     let lose = |path: &Path| fs::remove_file(path).and_then(|()| fs::create_dir(path));
     // A link to itself cannot be opened, as a file with an unreadable inode.
     let shut = |path: &Path| fs::remove_file(path).and_then(|()| symlink(path, path));
-    for spoil in [
+    for corrupt in [
         &damage as &dyn Fn(&Path) -> std::io::Result<()>,
         &lose,
         &shut,
     ] {
         loop {
-            let purged = timeout(LIMIT, async {
+            let purged = timeout(TIMEOUT, async {
                 loop {
                     group.open_session_with(&"x".repeat(10 << 10)).await;
                     let leader = group.leader().await;
@@ -194,7 +194,7 @@ async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
                     }
                 }
             });
-            let leader = purged.await.expect("who has no data needs a snapshot");
+            let leader = purged.await.expect("the log is purged");
             let lagging = (leader + 1) % 3;
             write_snapshot(group.handle(leader)).await;
             group.open_session_with("after the snapshot").await;
@@ -204,7 +204,7 @@ async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
             let files = files
                 .map(|file| file.unwrap().path())
                 .filter(|path| path.extension().is_none());
-            spoil(&files.max().unwrap()).unwrap();
+            corrupt(&files.max().unwrap()).unwrap();
             group.restart(lagging).await;
             group.joined(lagging).await;
             let next = group.leader().await;
@@ -220,12 +220,12 @@ async fn a_leader_whose_snapshot_cannot_be_read_writes_another_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_kept_for_a_member_that_is_being_filled() {
+async fn log_is_retained_during_snapshot_transfer() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
-    let cut = || Cut::due(&handle.core, 1 << 40, 0);
-    assert_eq!(cut(), Some(Cut::Snapshot));
-    // It accepts connections and says nothing.
+    let cut = || Compaction::due(&handle.core, 1 << 40, 0);
+    assert_eq!(cut(), Some(Compaction::Snapshot));
+    // A peer that accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
     let peer = handle.core.peers.get(
@@ -236,21 +236,21 @@ async fn the_log_is_kept_for_a_member_that_is_being_filled() {
         },
     );
     {
-        let mut filling = std::pin::pin!(peer.install(tokio_stream::pending(), LIMIT));
+        let mut filling = std::pin::pin!(peer.install(tokio_stream::pending(), TIMEOUT));
         assert!(futures::poll!(filling.as_mut()).is_pending());
-        assert_eq!(cut(), None, "it needs the entries after its snapshot");
+        assert_eq!(cut(), None, "the peer needs the entries after its snapshot");
     }
-    assert_eq!(cut(), Some(Cut::Snapshot));
+    assert_eq!(cut(), Some(Compaction::Snapshot));
     drop(silent);
-    peer.install(tokio_stream::empty(), LIMIT)
+    peer.install(tokio_stream::empty(), TIMEOUT)
         .await
         .expect_err("nobody listens there");
-    assert_eq!(cut(), None, "the next attempt begins in a moment");
+    assert_eq!(cut(), None, "a retry follows shortly");
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_not_kept_for_a_member_that_refuses_snapshots() {
+async fn log_is_not_retained_for_member_that_rejects_snapshots() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
     let peer = handle.core.peers.get(
@@ -261,26 +261,26 @@ async fn the_log_is_not_kept_for_a_member_that_refuses_snapshots() {
         },
     );
     for _ in 0..2 {
-        peer.hello(HelloRequest::default(), LIMIT)
+        peer.handshake(HelloRequest::default(), TIMEOUT)
             .await
-            .expect("it answers other calls");
-        let refused = peer
-            .install(tokio_stream::empty(), LIMIT)
+            .expect("the peer responds to other calls");
+        let rejected = peer
+            .install(tokio_stream::empty(), TIMEOUT)
             .await
-            .expect_err("this is no snapshot");
-        assert_eq!(refused.code, ErrorCode::InvalidArgument, "{refused}");
+            .expect_err("the stream is empty");
+        assert_eq!(rejected.code, ErrorCode::InvalidArgument, "{rejected}");
         assert_eq!(
-            Cut::due(&handle.core, 1 << 40, 0),
-            Some(Cut::Snapshot),
-            "it will refuse the next one too"
+            Compaction::due(&handle.core, 1 << 40, 0),
+            Some(Compaction::Snapshot),
+            "the peer will reject the next snapshot too"
         );
-        assert!(peer.refuses_snapshots() && !peer.is_down(), "it is there");
+        assert!(peer.rejects_snapshots() && !peer.is_down(), "the peer is up");
     }
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_could_not_be_used_is_refused_by_its_header() {
+async fn unusable_snapshot_is_rejected_by_header_on_retry() {
     let group = Group::start(1).await;
     let handle = group.handle(group.leader().await).clone();
     let me = group.settings(0).me;
@@ -307,13 +307,13 @@ async fn a_snapshot_that_could_not_be_used_is_refused_by_its_header() {
         data: Bytes::from_static(b"too short"),
     };
     let first = peer
-        .install(tokio_stream::iter([header("a"), damaged]), LIMIT)
+        .install(tokio_stream::iter([header("a"), damaged]), TIMEOUT)
         .await
         .expect_err("damaged");
     assert_eq!(first.code, ErrorCode::Io, "{first}");
-    // The rest never comes, and nobody waits for it.
+    // The stream never ends, so the receiver must reject it by its header.
     let endless = tokio_stream::once(header("a")).chain(tokio_stream::pending());
-    let again = peer.install(endless, LIMIT).await.expect_err("known");
+    let again = peer.install(endless, TIMEOUT).await.expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
     // Another snapshot is received, even if it covers the same entries.
     let longer = SnapshotPart {
@@ -321,7 +321,7 @@ async fn a_snapshot_that_could_not_be_used_is_refused_by_its_header() {
         data: Bytes::from_static(&[7; 100]),
     };
     let other = peer
-        .install(tokio_stream::iter([header("b"), longer]), LIMIT)
+        .install(tokio_stream::iter([header("b"), longer]), TIMEOUT)
         .await
         .expect_err("damaged");
     assert!(
@@ -332,13 +332,13 @@ async fn a_snapshot_that_could_not_be_used_is_refused_by_its_header() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_few_large_entries_is_cut() {
+async fn log_of_few_large_entries_is_compacted() {
     let limit = 1 << 20;
     let group = Group::start_limited(3, 8192, limit).await;
     for _ in 0..100 {
         group.open_session_with(&"x".repeat(100 << 10)).await;
     }
-    let cut = timeout(LIMIT, async {
+    let cut = timeout(TIMEOUT, async {
         loop {
             let handle = group.handle(group.leader().await);
             let bytes = handle.core.log.live_bytes();
@@ -359,7 +359,7 @@ async fn a_log_of_few_large_entries_is_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_follower_is_filled_before_it_votes() {
+async fn wiped_follower_catches_up_before_voting() {
     for threshold in [8192, 200] {
         let mut group = Group::start_with(3, threshold).await;
         for _ in 0..1300 {
@@ -373,7 +373,7 @@ async fn a_wiped_follower_is_filled_before_it_votes() {
         assert_ne!(
             *group.handle(wiped).core.phase.borrow(),
             Phase::Member,
-            "not before it has caught up"
+            "must catch up first"
         );
         group.joined(wiped).await;
         assert_eq!(sessions(&group, wiped), sessions(&group, leader));
@@ -382,7 +382,7 @@ async fn a_wiped_follower_is_filled_before_it_votes() {
             group.handle(leader).cluster_id()
         );
 
-        // The node counts again: with it, there is a majority without the old leader.
+        // The node counts towards the quorum again.
         group.stop(leader).await;
         group.open_session().await;
         group.end().await;
@@ -390,13 +390,13 @@ async fn a_wiped_follower_is_filled_before_it_votes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_does_not_help_to_elect_a_leader_that_lacks_entries() {
+async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
     let behind = (leader + 1) % 3;
     let wiped = (leader + 2) % 3;
     group.stop(behind).await;
-    // Acknowledged by two.
+    // Acknowledged by two nodes.
     let session = group.open_session().await;
     group.stop(leader).await;
     group.stop(wiped).await;
@@ -407,22 +407,22 @@ async fn a_wiped_node_does_not_help_to_elect_a_leader_that_lacks_entries() {
     let elected = timeout(Duration::from_secs(3), group.leader()).await;
     assert!(
         elected.is_err(),
-        "node {elected:?} leads without what was acknowledged"
+        "node {elected:?} leads without an acknowledged entry"
     );
     group.restart(leader).await;
     let leader = group.leader().await;
     assert!(
         group
             .handle(leader)
-            .read(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.session(session).is_some())
             .await
             .unwrap()
     );
     group.end().await;
 }
 
-/// Adds a storage node to the state. Unlike a session, it is still there after a rescue.
-async fn register(handle: &Handle, number: u8) {
+/// Registers a storage node. Unlike a session, it survives a rescue.
+async fn register(handle: &RaftHandle, number: u8) {
     let command = Command::RegisterNode {
         uuid: Uuid([number; 16]),
         name: format!("storage-{number}"),
@@ -438,8 +438,8 @@ async fn register(handle: &Handle, number: u8) {
         .expect("registers");
 }
 
-/// Writes a snapshot of everything so far, of a node that writes none by itself.
-async fn write_snapshot(handle: &Handle) {
+/// Writes a snapshot of everything applied so far.
+async fn write_snapshot(handle: &RaftHandle) {
     let raft = handle.core.raft.get().unwrap().clone();
     let write = async {
         loop {
@@ -449,7 +449,7 @@ async fn write_snapshot(handle: &Handle) {
             };
             // The request is ignored while another snapshot is being written.
             if raft
-                .wait(Some(LIMIT / 4))
+                .wait(Some(TIMEOUT / 4))
                 .metrics(written, "a snapshot")
                 .await
                 .is_ok()
@@ -458,11 +458,11 @@ async fn write_snapshot(handle: &Handle) {
             }
         }
     };
-    timeout(LIMIT, write).await.expect("a snapshot");
+    timeout(TIMEOUT, write).await.expect("a snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_only_its_log_does_not_start_before_it_is_rescued() {
+async fn member_without_log_requires_rescue() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     register(group.handle(leader), 1).await;
@@ -473,7 +473,7 @@ async fn a_member_that_lost_only_its_log_does_not_start_before_it_is_rescued() {
         let error = group::start(group.settings(0))
             .await
             .err()
-            .expect("it may have acknowledged more")
+            .expect("acknowledged entries may be missing")
             .to_string();
         assert!(
             error.contains("holds no log") && error.contains("`dfs-meta rescue`"),
@@ -488,7 +488,7 @@ async fn a_member_that_lost_only_its_log_does_not_start_before_it_is_rescued() {
     assert_eq!(
         group
             .handle(leader)
-            .read(|state| state.nodes().count())
+            .read_linearizable(|state| state.nodes().count())
             .await,
         Ok(1)
     );
@@ -496,12 +496,12 @@ async fn a_member_that_lost_only_its_log_does_not_start_before_it_is_rescued() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
+async fn rescue_of_corrupt_log_reports_lost_entries() {
     let mut group = Group::start(1).await;
     group.leader().await;
     group.stop(0).await;
-    let settings = Settings {
-        log_file_bytes: 10_000,
+    let settings = RaftSettings {
+        log_segment_bytes: 10_000,
         ..group.settings(0)
     };
     group.nodes[0] = Some(restart(settings.clone()).await);
@@ -517,11 +517,11 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
     };
     fill().await;
     write_snapshot(&handle).await;
-    let covered = handle.freeze().1;
+    let covered = handle.clone_state().1;
     register(&handle, 2).await;
     fill().await;
     register(&handle, 3).await;
-    let last = handle.freeze().1;
+    let last = handle.clone_state().1;
     drop(handle);
     group.stop(0).await;
 
@@ -541,7 +541,7 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
         error.contains("journal-0000000001") && error.contains("`dfs-meta rescue`"),
         "{error}"
     );
-    let found = remains(&group.path(0))
+    let found = inspect(&group.path(0))
         .await
         .expect("the snapshot covers it");
     assert_eq!(
@@ -550,10 +550,10 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
         "{found:?}"
     );
 
-    // The same with damage behind the snapshot, in a copy.
+    // Repeat on a copy with corruption after the snapshot.
     let worse = copy(&settings, "worse");
     flip(&worse.data_dir.join("raft/journal-0000000004"));
-    let found = remains(&worse.data_dir).await.expect("something is left");
+    let found = inspect(&worse.data_dir).await.expect("something is left");
     let end = found.last_index;
     assert!(
         covered < end && end < last && found.lost == Some((end + 1, last)),
@@ -561,15 +561,15 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
     );
     rescue(&worse.data_dir, None, None)
         .await
-        .expect("goes on before the damage");
+        .expect("recovers up to the corruption");
     let node = restart(worse).await;
     let mut leadership = node.handle.leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.is_leader))
+    timeout(TIMEOUT, leadership.wait_for(|now| now.is_leader))
         .await
         .expect("leads")
         .unwrap();
     assert_eq!(
-        node.handle.peek(|state| state.nodes().count()),
+        node.handle.read_local(|state| state.nodes().count()),
         2,
         "the third one was lost"
     );
@@ -584,22 +584,22 @@ async fn a_damaged_log_is_rescued_and_what_cannot_be_saved_is_named() {
     assert_eq!(
         group
             .handle(leader)
-            .read(|state| state.nodes().count())
+            .read_linearizable(|state| state.nodes().count())
             .await,
         Ok(3)
     );
     group.end().await;
 }
 
-fn copy_of(settings: &Settings, name: &str) -> Settings {
-    Settings {
+fn copy_of(settings: &RaftSettings, name: &str) -> RaftSettings {
+    RaftSettings {
         data_dir: settings.data_dir.with_extension(name),
         ..settings.clone()
     }
 }
 
-/// The same node with a new copy of its data.
-fn copy(settings: &Settings, name: &str) -> Settings {
+/// Returns the settings of the same node with a fresh copy of its data.
+fn copy(settings: &RaftSettings, name: &str) -> RaftSettings {
     let copy = copy_of(settings, name);
     if copy.data_dir.exists() {
         fs::remove_dir_all(&copy.data_dir).unwrap();
@@ -613,7 +613,7 @@ fn copy(settings: &Settings, name: &str) -> Settings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
+async fn replaced_machine_cannot_rejoin() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     let leader = group.leader().await;
@@ -622,7 +622,7 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
     let kept = group.replace_machine(lost).await;
     let (steps, _) = tokio::sync::mpsc::channel(1);
     let place = group.settings(lost).me;
-    timeout(LIMIT, async {
+    timeout(TIMEOUT, async {
         // For a moment, the stopped node still counts as reachable.
         while let Err(error) =
             members::add(&group.handle(leader).core, place.clone(), None, &steps).await
@@ -632,34 +632,34 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
         }
     })
     .await
-    .expect("takes the place");
+    .expect("replaces the member");
     group.joined(lost).await;
 
     // Test both cases: another node leads, or the replacement itself.
-    for heir in [None, Some(place.raft_id)] {
-        if heir.is_some() {
-            timeout(LIMIT, handover::hand_over(&group.handle(leader).core, heir))
+    for target in [None, Some(place.raft_id)] {
+        if target.is_some() {
+            timeout(TIMEOUT, leader_transfer::hand_over(&group.handle(leader).core, target))
                 .await
                 .expect("ends")
                 .unwrap();
         }
         let back = restart(copy(&kept, "first")).await;
-        let why = timeout(LIMIT, back.node.failed()).await.expect("ends");
+        let why = timeout(TIMEOUT, back.node.failed()).await.expect("ends");
         assert!(
             why.contains(&format!(
-                "another process is {} already, at {}",
+                "another process is already running as {}, at {}",
                 place.name, place.address
             )),
             "{why}"
         );
         back.stop().await;
-        let again = Node::start(copy_of(&kept, "first"))
+        let again = RaftNode::start(copy_of(&kept, "first"))
             .await
             .err()
-            .expect("its directory says that it is out");
+            .expect("the directory is marked as removed");
         assert!(again.to_string().contains("was removed"), "{again}");
     }
-    // It does not get its place back while the replacement is down, either.
+    // The old machine is not readmitted while the replacement is down, either.
     group.stop(lost).await;
     let back = restart(copy(&kept, "second")).await;
     let leader = group.leader().await;
@@ -674,9 +674,9 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    assert!(has_moved.await.is_err(), "old data has the place again");
+    assert!(has_moved.await.is_err(), "the stale node was readmitted");
     group.restart(lost).await;
-    let why = timeout(LIMIT, back.node.failed()).await.expect("ends");
+    let why = timeout(TIMEOUT, back.node.failed()).await.expect("ends");
     assert!(why.contains("another process is"), "{why}");
     back.stop().await;
     group.stop(leader).await;
@@ -685,7 +685,7 @@ async fn a_machine_whose_place_was_taken_stays_out_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_reaches_some_nodes_but_no_majority_resigns() {
+async fn leader_with_minority_steps_down() {
     let mut group = Group::start(5).await;
     group.open_session().await;
     let leader = group.leader().await;
@@ -694,7 +694,7 @@ async fn a_leader_that_reaches_some_nodes_but_no_majority_resigns() {
     }
     let raft = group.handle(leader).core.raft.get().unwrap().clone();
     let resigned = |metrics: &RaftMetrics<_, _>| metrics.state != ServerState::Leader;
-    raft.wait(Some(LIMIT))
+    raft.wait(Some(TIMEOUT))
         .metrics(resigned, "resigns")
         .await
         .unwrap();
@@ -704,34 +704,34 @@ async fn a_leader_that_reaches_some_nodes_but_no_majority_resigns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_majority_answers_nothing() {
+async fn leader_without_quorum_rejects_reads_and_writes() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     let leader = group.leader().await;
     group.stop((leader + 1) % 3).await;
     group.stop((leader + 2) % 3).await;
     let mut leadership = group.handle(leader).leadership();
-    timeout(LIMIT, leadership.wait_for(|now| !now.is_leader))
+    timeout(TIMEOUT, leadership.wait_for(|now| !now.is_leader))
         .await
-        .expect("steps back")
+        .expect("stops serving")
         .unwrap();
     let mut registry = metrics::Registry::default();
-    let control = control::Handle::new(group.handle(leader).clone(), control::Settings::default());
+    let control = control::Handle::new(group.handle(leader).clone(), control::LeaderSettings::default());
     crate::metrics::register(&mut registry, group.handle(leader).clone(), control);
-    let page = metrics::text(&registry).unwrap();
+    let page = metrics::encode_text(&registry).unwrap();
     assert!(
         page.contains("dfs_meta_is_leader 0\n") && page.contains("dfs_meta_has_leader 0\n"),
         "{page}"
     );
     drop(registry);
     for _ in 0..20 {
-        let read = timeout(LIMIT, group.handle(leader).read(|_| ()))
+        let read = timeout(TIMEOUT, group.handle(leader).read_linearizable(|_| ()))
             .await
             .expect("does not hang");
         let error = read.unwrap_err();
         assert_eq!(error.code, ErrorCode::Unavailable, "{error}");
         let opened = timeout(
-            LIMIT,
+            TIMEOUT,
             open_session(group.handle(leader), Uuid::random(), ""),
         )
         .await
@@ -745,18 +745,18 @@ async fn a_leader_without_a_majority_answers_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
+async fn partitioned_follower_does_not_disrupt_leader() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     let (leader, follower) = loop {
         let leader = group.leader().await;
         let follower = (leader + 1) % 3;
-        group.deafen(follower).await;
+        group.close_listener(follower).await;
         let core = group.handle(follower).core.clone();
         let silent = || boot_now_ns() - core.heard_ns.load(Ordering::Acquire);
-        // Three times as long as it takes until a follower stands for election.
+        // Three election timeouts.
         let enough = u64::try_from(group.election_max[follower].as_nanos()).unwrap() * 3;
-        timeout(LIMIT, async {
+        timeout(TIMEOUT, async {
             while silent() < enough {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -767,7 +767,7 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
         if group.handle(leader).leadership().borrow().is_leader {
             break (leader, follower);
         }
-        group.hear(follower).await;
+        group.reopen_listener(follower).await;
     };
     let term = group.handle(leader).leadership().borrow().term;
     let vote = |group: &Group| {
@@ -781,8 +781,8 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
             .borrow()
             .vote
     };
-    assert_eq!(vote(&group).leader_id.term, term, "it stood for election");
-    group.hear(follower).await;
+    assert_eq!(vote(&group).leader_id.term, term, "the follower started an election");
+    group.reopen_listener(follower).await;
     group.open_session().await;
     let last = group.handle(leader).core.log.last_index().unwrap();
     group.applied(follower, last).await;
@@ -791,30 +791,30 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_ends_before_voters_with_a_shorter_election_timeout_may_elect_another_leader() {
+async fn read_lease_is_bounded_by_shortest_voter_lease() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     group.stop(0).await;
     group.election_max[0] = Duration::from_secs(60);
     group.restart(0).await;
-    rules::lead(&group, 0).await;
+    feature_version::lead(&group, 0).await;
     let core = group.handle(0).core.clone();
-    timeout(LIMIT, async {
+    timeout(TIMEOUT, async {
         while core.lease.renew(&core).await.is_err() {
             tokio::task::yield_now().await;
         }
     })
     .await
     .expect("a majority answers");
-    // On its own, it would be sure of its place for 22 seconds.
-    let voters = u64::try_from(group.settings(1).vote_silence().as_nanos()).unwrap();
+    // With its own settings, the lease would last 22 seconds.
+    let voters = u64::try_from(group.settings(1).leader_lease().as_nanos()).unwrap();
     assert!(!core.lease.holds_at(boot_now_ns() + voters));
     drop(core);
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_restarts_with_a_shorter_election_timeout_keeps_its_promise() {
+async fn restarted_voter_honors_longer_previous_lease() {
     let mut group = Group::start(3).await;
     group.open_session().await;
     let (leader, voter, promised, stopped) = loop {
@@ -823,16 +823,17 @@ async fn a_voter_that_restarts_with_a_shorter_election_timeout_keeps_its_promise
         let usual = std::mem::replace(&mut group.election_max[voter], Duration::from_secs(6));
         group.stop(voter).await;
         group.restart(voter).await;
-        let promised = group.settings(voter).vote_silence();
+        let promised = group.settings(voter).leader_lease();
         group.election_max[voter] = usual;
         let mut stopped = Instant::now();
-        // The first of these processes ends before the promise does.
+        // The first of these processes exits before the lease expires.
         for _ in 0..2 {
             group.stop(voter).await;
             stopped = Instant::now();
             group.restart(voter).await;
         }
-        // On a busy machine, the third node may have missed heartbeats and been elected, which breaks no promise.
+        // On a busy machine, the third node may have missed heartbeats and been elected, which
+        // violates no lease.
         if group.handle(leader).leadership().borrow().is_leader {
             break (leader, voter, promised, stopped);
         }
@@ -845,19 +846,19 @@ async fn a_voter_that_restarts_with_a_shorter_election_timeout_keeps_its_promise
         stopped.elapsed()
     );
     let core = group.handle(voter).core.clone();
-    timeout(LIMIT, async {
-        while core.dir.vote_silence() != core.settings.vote_silence() {
+    timeout(TIMEOUT, async {
+        while core.dir.leader_lease() != core.settings.leader_lease() {
             tokio::task::yield_now().await;
         }
     })
     .await
-    .expect("only the present promise is left");
+    .expect("the recorded lease is lowered");
     drop(core);
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_are_applied_in_the_order_in_which_they_came() {
+async fn commands_are_applied_in_submission_order() {
     let group = Group::start(1).await;
     let leader = group.leader().await;
     let handle = group.handle(leader);
@@ -871,7 +872,7 @@ async fn commands_are_applied_in_the_order_in_which_they_came() {
         .collect();
     assert!(
         opened.is_sorted(),
-        "numbers are given in the order of the log"
+        "session ids are assigned in log order"
     );
     let entries = handle.status().applied_index;
     assert!(entries < 1000, "4000 commands took {entries} entries");
@@ -879,7 +880,7 @@ async fn commands_are_applied_in_the_order_in_which_they_came() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_made_at_the_same_time_share_an_entry() {
+async fn concurrent_proposals_share_an_entry() {
     for nodes in [1, 3] {
         let group = Group::start(nodes).await;
         let applied = async || group.handle(group.leader().await).status().applied_index;
@@ -897,7 +898,7 @@ async fn proposals_made_at_the_same_time_share_an_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused() {
+async fn invalid_envelopes_are_rejected() {
     let group = Group::start(1).await;
     group.open_session().await;
     let address = group.settings(0).me.address;
@@ -947,49 +948,49 @@ async fn strangers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_go_on_when_one_of_their_peers_has_formed_another_cluster() {
+async fn members_tolerate_one_peer_in_another_cluster() {
     let mut group = Group::start(3).await;
     let session = group.open_session().await;
     group.stop(2).await;
     let place = group.settings(2);
-    let alone = Settings {
+    let alone = RaftSettings {
         peers: vec![place.me.clone()],
         ..copy_of(&place, "alone")
     };
-    let stranger = restart(alone).await;
-    let mut leadership = stranger.handle.leadership();
-    timeout(LIMIT, leadership.wait_for(|now| now.is_leader))
+    let foreign = restart(alone).await;
+    let mut leadership = foreign.handle.leadership();
+    timeout(TIMEOUT, leadership.wait_for(|now| now.is_leader))
         .await
         .expect("forms a cluster")
         .unwrap();
     for at in [0, 1] {
-        let mut strangers = HashSet::new();
-        timeout(LIMIT, async {
-            while strangers.is_empty() {
-                identity::look(&group.handle(at).core, &mut strangers)
+        let mut foreign_peers = HashSet::new();
+        timeout(TIMEOUT, async {
+            while foreign_peers.is_empty() {
+                identity::check_peers(&group.handle(at).core, &mut foreign_peers)
                     .await
-                    .expect("goes on");
+                    .expect("keeps running");
             }
         })
         .await
         .expect("notices");
-        assert_eq!(strangers, [place.me.address.clone()].into());
+        assert_eq!(foreign_peers, [place.me.address.clone()].into());
     }
     let leader = group.leader().await;
     assert!(
         group
             .handle(leader)
-            .read(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.session(session).is_some())
             .await
             .unwrap()
     );
     drop(leadership);
-    stranger.stop().await;
+    foreign.stop().await;
     group.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_stops_when_its_peers_are_of_another_cluster() {
+async fn node_stops_when_peers_are_in_another_cluster() {
     let mut groups = [Group::start(3).await, Group::start(3).await];
     for group in &groups {
         group.open_session().await;
@@ -998,12 +999,12 @@ async fn a_node_stops_when_its_peers_are_of_another_cluster() {
     groups[0].stop(2).await;
     let settings = groups[1].settings(2);
     groups[1].stop(2).await;
-    let mixed = super::Settings {
+    let mixed = super::RaftSettings {
         data_dir: groups[0].path(2),
         ..settings
     };
-    let node = Arc::new(Node::start(mixed).await.unwrap());
-    let why = timeout(LIMIT, node.failed()).await.expect("notices");
+    let node = Arc::new(RaftNode::start(mixed).await.unwrap());
+    let why = timeout(TIMEOUT, node.failed()).await.expect("notices");
     assert!(why.contains("cluster") && why.contains("--peers"), "{why}");
     node.stop().await;
     drop(node);

@@ -29,11 +29,11 @@ impl fmt::Display for MetaNode {
 
 /// Result of applying one entry: an outcome for each command of its batch.
 #[derive(Debug, Default)]
-pub(crate) struct Applied(pub(crate) Vec<Outcome>);
+pub(crate) struct BatchOutcomes(pub(crate) Vec<Outcome>);
 
 // openraft requires answers to be serializable, although it never sends them: outcomes go from the state machine to the
 // proposer in the same process.
-impl Serialize for Applied {
+impl Serialize for BatchOutcomes {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         Err(serde::ser::Error::custom(
             "outcomes do not leave the process",
@@ -41,7 +41,7 @@ impl Serialize for Applied {
     }
 }
 
-impl<'de> Deserialize<'de> for Applied {
+impl<'de> Deserialize<'de> for BatchOutcomes {
     fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
         Err(serde::de::Error::custom(
             "outcomes do not enter the process",
@@ -54,7 +54,7 @@ openraft::declare_raft_types!(
     /// streams hold it at the same time.
     pub(crate) TypeConfig:
         D = Arc<Batch>,
-        R = Applied,
+        R = BatchOutcomes,
         NodeId = RaftId,
         Node = MetaNode,
         SnapshotData = SnapshotFile,

@@ -1,6 +1,6 @@
 //! The administrator's queries. Nearly all figures are maintained in the state, not counted here.
 
-use dfs_common::{ErrorCode, FileId, InodeId, NodeId, SessionId, disk::DiskReport, node::Health};
+use dfs_common::{ErrorCode, FileId, InodeId, NodeId, SessionId, disk_report::DiskReport, node::NodeLiveness};
 use dfs_proto::{
     convert::{self, id_bytes, state_to_wire},
     status::RpcError,
@@ -12,7 +12,7 @@ use super::{
     trash::retention_ms,
 };
 use crate::{
-    control::{Held, NodeFigures},
+    control::{ReclaimableSpace, NodeStats},
     fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk, Risks},
     raft::MemberStatus,
 };
@@ -32,7 +32,7 @@ impl Service {
     ) -> Result<v1::ClusterStatusResponse, RpcError> {
         let (cluster_id, settings, counters, nodes, state, doomed, retention_ms) = self
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 // Decommissioned nodes are no longer of interest.
                 let nodes: Vec<Node> = state
                     .nodes()
@@ -76,10 +76,10 @@ impl Service {
         let held = self.control.held()?;
         let client = held.holder.and_then(|id| {
             self.raft
-                .peek(|s| s.session(id).map(|s| s.description.clone()))
+                .read_local(|s| s.session(id).map(|s| s.description.clone()))
         });
-        let space_held = v1::SpaceHeld {
-            unlisted_bytes: unlisted_bytes(&nodes, &figures, &doomed),
+        let space_held = v1::ReclaimableSpace {
+            untracked_bytes: unlisted_bytes(&nodes, &figures, &doomed),
             ..space_to_wire(
                 counters,
                 retention_ms,
@@ -92,10 +92,10 @@ impl Service {
         let repair_active = repair.active;
         let no_room = self.control.no_room(&nodes)?.unwrap_or_default();
         Ok(v1::ClusterStatusResponse {
-            no_room,
-            badly_spread: self.control.badly_spread()?.map(count_to_wire),
+            out_of_space: no_room,
+            misplaced: self.control.badly_spread()?.map(count_to_wire),
             restored: self.restored(),
-            space_held: Some(space_held),
+            reclaimable: Some(space_held),
             cluster_id: cluster_id
                 .map(|id| id_bytes(id.as_bytes()))
                 .unwrap_or_default(),
@@ -108,11 +108,11 @@ impl Service {
                 .map(|((node, figures), (risks, disks))| node_to_wire(node, figures, risks, &disks))
                 .collect(),
             chunks: Some(chunks_to_wire(counters)),
-            arriving,
+            replicating: arriving,
             unreadable,
             inodes: counters.inodes,
             sessions: counters.sessions,
-            pending_files: counters.pending,
+            write_leases: counters.pending,
             garbage_bytes: counters.garbage_bytes,
             garbage_chunks: counters.garbage_chunks,
             repair_queue: counters.under_replicated.saturating_sub(repair_active),
@@ -126,7 +126,7 @@ impl Service {
                 write_quorum: settings.write_quorum,
                 chunk_size: settings.chunk_size,
             }),
-            copies: copies_to_wire(&counters),
+            replica_histogram: copies_to_wire(&counters),
             now_ns: self.raft.now_ns(),
         })
     }
@@ -168,8 +168,8 @@ impl Service {
             restored: self.restored(),
             address: status.me.address,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            rules: status.rules,
-            rules_max: status.rules_max,
+            feature_version: status.feature_version,
+            feature_version_max: status.feature_version_max,
         })
     }
 
@@ -188,7 +188,7 @@ impl Service {
             .map(|id| convert::file_id(id))
             .collect::<Result<_, _>>()?;
         let readers = self.control.readers(&versions)?;
-        let users = self.raft.read(|state| {
+        let users = self.raft.read_linearizable(|state| {
             let client = |session| {
                 state
                     .session(session)
@@ -200,7 +200,7 @@ impl Service {
                 session_id: pending.session.0,
                 client: client(pending.session),
                 opened_ns: pending.opened_ns,
-                publications: pending.publications,
+                commits: pending.publications,
                 chunks: pending.held_count(),
             };
             let reader = |(file_id, session): (FileId, SessionId)| v1::FileReader {
@@ -220,14 +220,14 @@ impl Service {
         users.await
     }
 
-    fn restored(&self) -> Option<v1::Restored> {
-        let restored = self.raft.peek(|state| state.restored())?;
-        Some(v1::Restored {
+    fn restored(&self) -> Option<v1::RestoreInfo> {
+        let restored = self.raft.read_local(|state| state.restored())?;
+        Some(v1::RestoreInfo {
             as_of_ns: restored.as_of_ns,
             done_ns: restored.done_ns,
             rescued: restored.rescued,
             // Only the leader knows this number.
-            unknown_chunks: self.control.unknown_chunks().unwrap_or(0),
+            orphan_chunks: self.control.unknown_chunks().unwrap_or(0),
         })
     }
 
@@ -235,7 +235,7 @@ impl Service {
         &self,
         request: v1::FinishRestoreRequest,
     ) -> Result<v1::FinishRestoreResponse, RpcError> {
-        self.raft.read(|_| ()).await?;
+        self.raft.read_linearizable(|_| ()).await?;
         let restored = self.restored();
         if request.dry_run {
             return Ok(v1::FinishRestoreResponse {
@@ -264,7 +264,7 @@ impl Service {
         &self,
         _: v1::TriggerSnapshotRequest,
     ) -> Result<v1::TriggerSnapshotResponse, RpcError> {
-        self.raft.read(|_| ()).await?;
+        self.raft.read_linearizable(|_| ()).await?;
         Ok(v1::TriggerSnapshotResponse {
             applied_index: self.raft.write_snapshot().await?,
         })
@@ -294,7 +294,7 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
 
 pub(super) fn node_to_wire(
     node: &Node,
-    figures: NodeFigures,
+    figures: NodeStats,
     (risk, rests): (Risk, Figure),
     disks: &[DiskReport],
 ) -> v1::NodeStatus {
@@ -303,7 +303,7 @@ pub(super) fn node_to_wire(
         Admin::Draining => (v1::AdminState::Draining, 0),
         // It received copies again, because others were lost and there was no other place for them. It is needed until
         // they are gone.
-        Admin::Drained if rests.chunks > 0 && node.health != Health::Dead => {
+        Admin::Drained if rests.chunks > 0 && node.health != NodeLiveness::Dead => {
             (v1::AdminState::Draining, 0)
         }
         Admin::Drained => (v1::AdminState::Drained, 0),
@@ -319,28 +319,28 @@ pub(super) fn node_to_wire(
         capacity_bytes: figures.capacity_bytes,
         used_bytes: figures.used_bytes,
         chunk_count: figures.chunk_count,
-        silent_ms: millis(figures.silent),
+        last_seen_ms: millis(figures.last_seen),
         node_uuid: id_bytes(node.uuid.as_bytes()),
         since_ns: node.since_ns,
-        if_lost: Some(figure_to_wire(risk.lost)),
-        if_endangered: Some(figure_to_wire(risk.endangered)),
+        lost_on_failure: Some(figure_to_wire(risk.lost)),
+        endangered_on_failure: Some(figure_to_wire(risk.endangered)),
         disks: disks.iter().map(Into::into).collect(),
         admin: admin.into(),
         maintenance_until_ns: until_ns,
-        rests: Some(figure_to_wire(rests)),
-        counts_losses: figures.counts_losses,
+        drain_remaining: Some(figure_to_wire(rests)),
+        rescan_pending: figures.rescan_pending,
     }
 }
 
-pub(super) fn figure_to_wire(figure: Figure) -> v1::ChunkClass {
-    v1::ChunkClass {
+pub(super) fn figure_to_wire(figure: Figure) -> v1::ChunkTotals {
+    v1::ChunkTotals {
         chunks: figure.chunks,
         bytes: figure.bytes,
     }
 }
 
-fn copies_to_wire(counters: &Counters) -> Vec<v1::CopyClass> {
-    let class = |(live, figure): (u32, &Figure)| v1::CopyClass {
+fn copies_to_wire(counters: &Counters) -> Vec<v1::ReplicaHistogramBucket> {
+    let class = |(live, figure): (u32, &Figure)| v1::ReplicaHistogramBucket {
         live,
         chunks: figure.chunks,
         bytes: figure.bytes,
@@ -362,25 +362,25 @@ pub(super) fn chunks_to_wire(counters: Counters) -> v1::ChunkCounts {
 fn space_to_wire(
     counters: Counters,
     trash_retention_ms: u64,
-    held: &Held,
+    held: &ReclaimableSpace,
     client: Option<String>,
-    doomed: Vec<v1::DoomedSpace>,
-) -> v1::SpaceHeld {
+    doomed: Vec<v1::PendingDeletes>,
+) -> v1::ReclaimableSpace {
     let short = counters.trash_under_replicated + counters.trash_missing;
-    v1::SpaceHeld {
-        trash: Some(v1::HeldFigure {
+    v1::ReclaimableSpace {
+        trash: Some(v1::SpaceUsage {
             versions: counters.trash_versions,
             chunks: counters.trash_chunks,
             bytes: counters.trash_bytes,
-            copies: counters.trash_copies,
-            copy_bytes: counters.trash_copy_bytes,
+            replicas: counters.trash_copies,
+            replica_bytes: counters.trash_copy_bytes,
         }),
-        garbage: Some(v1::HeldFigure {
+        garbage: Some(v1::SpaceUsage {
             versions: counters.garbage_versions,
             chunks: counters.garbage_chunks,
             bytes: counters.garbage_bytes,
-            copies: counters.garbage_copies,
-            copy_bytes: counters.garbage_copy_bytes,
+            replicas: counters.garbage_copies,
+            replica_bytes: counters.garbage_copy_bytes,
         }),
         pinned: Some(v1::PinnedSpace {
             versions: held.pinned.versions,
@@ -389,8 +389,8 @@ fn space_to_wire(
             session_id: held.holder.map_or(0, |session| session.0),
             client: client.unwrap_or_default(),
         }),
-        doomed,
-        unknown_copies: held.unknown,
+        pending_deletes: doomed,
+        orphan_replicas: held.orphans,
         trash_retention_ms,
         trash_chunks: Some(v1::ChunkCounts {
             total: counters.trash_chunks,
@@ -400,14 +400,14 @@ fn space_to_wire(
             missing: counters.trash_missing,
             moving: 0,
         }),
-        trash_given_up: held.given_up,
-        unlisted_bytes: 0,
+        trash_evicted: held.trash_evicted,
+        untracked_bytes: 0,
     }
 }
 
 /// Bytes that storage nodes hold beyond their recorded copies. Only as accurate as their reports are recent.
-fn unlisted_bytes(nodes: &[Node], figures: &[NodeFigures], doomed: &[(NodeId, DoomedOn)]) -> u64 {
-    let on_node = |(node, figures): (&Node, &NodeFigures)| {
+fn unlisted_bytes(nodes: &[Node], figures: &[NodeStats], doomed: &[(NodeId, DoomedOn)]) -> u64 {
+    let on_node = |(node, figures): (&Node, &NodeStats)| {
         let doomed = doomed
             .iter()
             .find(|(id, _)| *id == node.id)
@@ -423,19 +423,19 @@ fn unlisted_bytes(nodes: &[Node], figures: &[NodeFigures], doomed: &[(NodeId, Do
     nodes
         .iter()
         .zip(figures)
-        .filter(|(node, _)| node.health != Health::Dead)
+        .filter(|(node, _)| node.health != NodeLiveness::Dead)
         .map(on_node)
         .sum()
 }
 
-fn doomed_to_wire(doomed: &[(NodeId, DoomedOn)], nodes: &[Node]) -> Vec<v1::DoomedSpace> {
+fn doomed_to_wire(doomed: &[(NodeId, DoomedOn)], nodes: &[Node]) -> Vec<v1::PendingDeletes> {
     let space = |(id, on): &(NodeId, DoomedOn)| {
         let node = nodes.iter().find(|node| node.id == *id)?;
-        Some(v1::DoomedSpace {
+        Some(v1::PendingDeletes {
             node_id: id.0,
             node: node.name.clone(),
             state: state_to_wire(node.state()).into(),
-            copies: on.copies,
+            replicas: on.copies,
             bytes: on.bytes,
         })
     };

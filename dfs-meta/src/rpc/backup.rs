@@ -74,7 +74,7 @@ impl Service {
     async fn freeze_noted(&self) -> Result<(State, u64, u64), RpcError> {
         loop {
             self.control.apply(Command::NoteBackup).await?;
-            let frozen = self.raft.freeze();
+            let frozen = self.raft.clone_state();
             // The command covers what was published up to the second of its own time. If later ones were applied before the
             // state was frozen, it may contain newer content.
             if frozen.0.is_covered_by_backup(self.raft.applied_ns()) {
@@ -83,17 +83,17 @@ impl Service {
         }
     }
 
-    fn head(&self, state: &State, last_index: u64, last_term: u64) -> backup::Head {
+    fn head(&self, state: &State, last_index: u64, last_term: u64) -> backup::BackupHeader {
         let counters = state.counters();
         let settings = state.settings();
-        backup::Head {
+        backup::BackupHeader {
             cluster_id: state
                 .cluster_id()
                 .map(|id| id.to_string())
                 .unwrap_or_default(),
             epoch: self.raft.epoch(),
             created_ns: unix_now_ns(),
-            made_by: self.raft.status().me.name,
+            created_by: self.raft.status().me.name,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             last_index,
             last_term,

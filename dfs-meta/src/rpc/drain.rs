@@ -12,10 +12,10 @@ use super::{
     invalid,
 };
 use crate::control::{
-    Balance,
-    nodes::{Outlook, Verb},
-    rebalance::Fill,
-    spread::Count,
+    RebalanceStatus,
+    nodes::{NodeChangePreview, NodeChange},
+    rebalance::NodeUsage,
+    spread::MisplacedCount,
 };
 
 impl Service {
@@ -23,15 +23,15 @@ impl Service {
         &self,
         request: v1::ChangeNodeRequest,
     ) -> Result<v1::ChangeNodeResponse, RpcError> {
-        let verb = match request.verb() {
-            v1::NodeVerb::Unspecified => {
+        let verb = match request.action() {
+            v1::NodeAction::Unspecified => {
                 return Err(invalid("no verb for a storage node".to_owned()));
             }
-            v1::NodeVerb::Drain => Verb::Drain,
-            v1::NodeVerb::Undrain => Verb::Undrain,
-            v1::NodeVerb::Maintenance => Verb::Maintenance(Duration::from_millis(request.for_ms)),
-            v1::NodeVerb::EndMaintenance => Verb::EndMaintenance,
-            v1::NodeVerb::Remove => Verb::Remove { lose: request.lose },
+            v1::NodeAction::Drain => NodeChange::Drain,
+            v1::NodeAction::Undrain => NodeChange::Undrain,
+            v1::NodeAction::Maintenance => NodeChange::Maintenance(Duration::from_millis(request.duration_ms)),
+            v1::NodeAction::EndMaintenance => NodeChange::EndMaintenance,
+            v1::NodeAction::Remove => NodeChange::Remove { force: request.force },
         };
         let outlook = self
             .control
@@ -40,7 +40,7 @@ impl Service {
         let id = outlook.node.id;
         let (now, risk) = self
             .raft
-            .read(|state| (state.node(id).cloned(), state.kept_risks().remove(&id)))
+            .read_linearizable(|state| (state.node(id).cloned(), state.kept_risks().remove(&id)))
             .await?;
         let risk = risk.unwrap_or_default();
         let now = now.unwrap_or_else(|| outlook.node.clone());
@@ -56,13 +56,13 @@ impl Service {
             .next()
             .map(|figures| node_to_wire(&now, figures, (risk, rests), &disks));
         let done = outlook.done;
-        let obstacles = outlook.obstacles.clone();
+        let obstacles = outlook.blockers.clone();
         let warnings = outlook.warnings.clone();
         Ok(v1::ChangeNodeResponse {
             node,
             impact: Some(impact_to_wire(outlook)),
-            done,
-            obstacles,
+            applied: done,
+            blockers: obstacles,
             warnings,
         })
     }
@@ -73,29 +73,29 @@ impl Service {
         &self,
         request: v1::RebalanceRequest,
     ) -> Result<v1::RebalanceResponse, RpcError> {
-        let run = match request.verb() {
-            v1::RebalanceVerb::Unspecified => return Err(invalid("no verb for the rebalance")),
-            v1::RebalanceVerb::Status => None,
-            v1::RebalanceVerb::Start => Some(true),
-            v1::RebalanceVerb::Stop => Some(false),
+        let run = match request.action() {
+            v1::RebalanceAction::Unspecified => return Err(invalid("no verb for the rebalance")),
+            v1::RebalanceAction::Status => None,
+            v1::RebalanceAction::Start => Some(true),
+            v1::RebalanceAction::Stop => Some(false),
         };
-        let Balance {
+        let RebalanceStatus {
             rebalance,
             nodes,
             active,
             rate,
-            badly_spread,
+            misplaced: badly_spread,
         } = self.control.rebalance(run).await?;
         let name = |id: NodeId| {
             self.raft
-                .peek(|state| state.node(id).map(|node| node.name.clone()))
+                .read_local(|state| state.node(id).map(|node| node.name.clone()))
         };
-        let fill = |(fill, even): (Fill, bool)| v1::NodeFill {
+        let fill = |(fill, even): (NodeUsage, bool)| v1::NodeUtilization {
             node_id: fill.node.0,
             name: name(fill.node).unwrap_or_default(),
             bytes: fill.bytes,
             capacity_bytes: fill.capacity_bytes,
-            even,
+            balanced: even,
         };
         Ok(v1::RebalanceResponse {
             running: rebalance.running,
@@ -106,13 +106,13 @@ impl Service {
             active,
             bytes_per_s: rate.bytes_per_s,
             nodes: nodes.into_iter().map(fill).collect(),
-            badly_spread: badly_spread.map(count_to_wire),
+            misplaced: badly_spread.map(count_to_wire),
         })
     }
 }
 
-pub(super) fn count_to_wire(count: Count) -> v1::SpreadCount {
-    v1::SpreadCount {
+pub(super) fn count_to_wire(count: MisplacedCount) -> v1::MisplacedChunks {
+    v1::MisplacedChunks {
         chunks: count.chunks,
         at_ns: count.at_ns,
     }
@@ -125,21 +125,21 @@ fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {
         .collect()
 }
 
-fn impact_to_wire(outlook: Outlook) -> v1::NodeImpact {
+fn impact_to_wire(outlook: NodeChangePreview) -> v1::NodeImpact {
     let impact = outlook.impact;
     v1::NodeImpact {
-        holds: Some(figure_to_wire(impact.holds)),
+        stored: Some(figure_to_wire(impact.holds)),
         under_replicated: Some(figure_to_wire(impact.under_replicated)),
         endangered: Some(figure_to_wire(impact.endangered)),
         lost: Some(figure_to_wire(impact.lost)),
         to_copy: Some(figure_to_wire(impact.to_copy)),
-        room_bytes: outlook.room_bytes,
+        free_bytes: outlook.free_bytes,
         targets: u32::try_from(outlook.targets).unwrap_or(u32::MAX),
         lost_paths: paths_to_wire(&outlook.lost_paths),
         lost_files: outlook.lost_files,
         endangered_paths: paths_to_wire(&outlook.endangered_paths),
         endangered_files: outlook.endangered_files,
-        more_files: outlook.more_files,
+        files_incomplete: outlook.more_files,
         partial: outlook.is_partial,
     }
 }

@@ -34,7 +34,7 @@ impl Service {
         leadership.mark_unchanged();
         loop {
             newest.mark_unchanged();
-            let page = self.raft.read(|state| page(state, &request)).await?;
+            let page = self.raft.read_linearizable(|state| page(state, &request)).await?;
             let is_over = request.wait_ms == 0 || !page.events.is_empty();
             if is_over {
                 return Ok(page);
@@ -76,7 +76,7 @@ fn page(state: &State, request: &v1::ListEventsRequest) -> v1::ListEventsRespons
     let next = events
         .last()
         .filter(|_| is_full)
-        .map_or(state.last_event(), |event| event.number);
+        .map_or(state.last_event(), |event| event.seq);
     v1::ListEventsResponse {
         events,
         next,
@@ -108,7 +108,7 @@ fn to_wire(state: &State, event: &Event) -> v1::Event {
         }
     };
     v1::Event {
-        number: event.number,
+        seq: event.number,
         time_ns: event.at_ns,
         kind: event.fact.kind().to_owned(),
         severity: severity.into(),

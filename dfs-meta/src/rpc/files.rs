@@ -12,7 +12,7 @@ use dfs_proto::{
 
 use super::{SHORT_CHUNKS_MAX, Service, addresses, invalid, namespace::of_inode, session::millis};
 use crate::{
-    control::reports::BadCopy,
+    control::reports::BadReplicaReport,
     fsm::{FileLayout, State},
 };
 
@@ -61,7 +61,7 @@ impl Service {
         find: impl FnOnce(&State) -> Result<FileLayout, ErrorCode> + Send + 'static,
     ) -> Result<Result<v1::GetFileResponse, ErrorCode>, RpcError> {
         let look = move |state: &State| find(state).map(|file| file_to_wire(state, file));
-        let looked = self.raft.read(|state| {
+        let looked = self.raft.read_linearizable(|state| {
             let chunks = version(state).map_or(0, |id| state.chunks_of(id));
             if chunks <= SHORT_CHUNKS_MAX as u64 {
                 Ok(look(state))
@@ -75,7 +75,7 @@ impl Service {
         };
         let turn = self.long_layouts.clone().acquire_owned().await;
         self.raft
-            .read_aside(move |state| {
+            .read_blocking(move |state| {
                 // The work goes on even if the client gives up, so the turn belongs to it and not to the call.
                 let _turn = turn;
                 look(state)
@@ -101,7 +101,7 @@ impl Service {
         let (placements, write_quorum) = allocated;
         let nodes = self
             .raft
-            .peek(|state| addresses(state, placements.iter().flatten().copied()));
+            .read_local(|state| addresses(state, placements.iter().flatten().copied()));
         Ok(v1::AllocateChunksResponse {
             placements: placements
                 .iter()
@@ -130,7 +130,7 @@ impl Service {
             .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
         self.raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 let chunks: Vec<ChunkRef> = ids
                     .iter()
                     .filter_map(|id| state.chunk_ref(*id))
@@ -164,7 +164,7 @@ impl Service {
             .filter(|c| !c.is_control())
             .take(REASON_MAX)
             .collect();
-        let bad = BadCopy {
+        let bad = BadReplicaReport {
             chunk,
             node: NodeId(request.node_id),
             reason,

@@ -49,7 +49,7 @@ impl Service {
         loop {
             let page = self
                 .raft
-                .read(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
+                .read_linearizable(|state| list(state, &prefix, &after, limit, ENTRIES_PER_READ))
                 .await?;
             let page = page.map_err(|code| of_path(code, &prefix))?;
             match page.resume {

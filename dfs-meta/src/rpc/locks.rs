@@ -21,10 +21,10 @@ impl Service {
             .ok_or_else(|| invalid("a request about no lock"))?;
         let (ino, lock) = convert::lock(SessionId(request.session_id), &wire)?;
         let conflict = match convert::lock_action(request.action)? {
-            convert::LockAction::Take => self.control.take_lock(ino, lock, Duration::ZERO).await?,
+            convert::LockAction::TryLock => self.control.take_lock(ino, lock, Duration::ZERO).await?,
             convert::LockAction::Wait => self.control.take_lock(ino, lock, LOCK_WAIT_MAX).await?,
             convert::LockAction::Test => self.control.test_lock(ino, lock).await?,
-            convert::LockAction::GiveUp => {
+            convert::LockAction::Unlock => {
                 self.control.give_up_lock(ino, lock).await?;
                 None
             }

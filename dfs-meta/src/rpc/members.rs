@@ -12,13 +12,13 @@ use crate::{
     config::{check_name, raft_id},
     control,
     fsm::Fact,
-    raft::{Handle, Member, Step},
+    raft::{RaftHandle, Member, MembershipProgress},
 };
 
 /// Most progress messages that wait for the client.
 const STEPS_MAX: usize = 16;
 
-fn find(raft: &Handle, name: &str) -> Option<Member> {
+fn find(raft: &RaftHandle, name: &str) -> Option<Member> {
     raft.members()
         .into_iter()
         .map(|status| status.member)
@@ -44,10 +44,10 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Storage nodes and clients learn of a new member with their next heartbeat or renewal. Until then, the members that
 /// they know must not all leave. Returns the time until at least one of the members that stay without `leaves` has been
 /// there for long enough.
-fn until_others_are_known(raft: &Handle, control: &control::Handle, leaves: &str) -> Duration {
+fn until_others_are_known(raft: &RaftHandle, control: &control::Handle, leaves: &str) -> Duration {
     let told_within =
         (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
-    let joined: BTreeMap<String, i64> = raft.peek(|state| {
+    let joined: BTreeMap<String, i64> = raft.read_local(|state| {
         let added = state.events_after(0).filter_map(|event| match &event.fact {
             Fact::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
             _ => None,
@@ -75,7 +75,7 @@ impl Service {
     pub(super) fn handle_add_meta_node(
         &self,
         request: v1::AddMetaNodeRequest,
-    ) -> Result<impl Stream<Item = Result<v1::MetaChange, tonic::Status>> + Send + use<>, RpcError>
+    ) -> Result<impl Stream<Item = Result<v1::MembershipProgress, tonic::Status>> + Send + use<>, RpcError>
     {
         check_name(&request.name).map_err(invalid)?;
         check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
@@ -84,7 +84,7 @@ impl Service {
             name: request.name,
             address: request.address,
         };
-        let (steps, mut progress) = mpsc::channel::<Step>(STEPS_MAX);
+        let (steps, mut progress) = mpsc::channel::<MembershipProgress>(STEPS_MAX);
         let (answers, stream) = mpsc::channel(STEPS_MAX);
         let raft = self.raft.clone();
         let control = self.control.clone();
@@ -104,7 +104,7 @@ impl Service {
                             .to_owned();
                     drop(
                         steps
-                            .send(Step {
+                            .send(MembershipProgress {
                                 what,
                                 have: 0,
                                 want: 0,
@@ -121,11 +121,11 @@ impl Service {
             let told = answers.clone();
             let telling = async move {
                 let tell = async {
-                    while let Some(Step { what, have, want }) = progress.recv().await {
-                        let change = v1::MetaChange {
+                    while let Some(MembershipProgress { what, have, want }) = progress.recv().await {
+                        let change = v1::MembershipProgress {
                             step: what,
-                            have_index: have,
-                            want_index: want,
+                            matched_index: have,
+                            target_index: want,
                             done: false,
                         };
                         // A client that does not read must not stop the change.
@@ -159,9 +159,9 @@ impl Service {
                     tracing::info!(%error, "a change of the membership is not in the event log");
                 }
             }
-            let last = outcome.map(|()| v1::MetaChange {
+            let last = outcome.map(|()| v1::MembershipProgress {
                 done: true,
-                ..v1::MetaChange::default()
+                ..v1::MembershipProgress::default()
             });
             // This fails if the client has left.
             drop(answers.send(last.map_err(tonic::Status::from)).await);
@@ -201,7 +201,7 @@ impl Service {
         let raft = self.raft.clone();
         let done = tokio::spawn(async move {
             let to = Some(request.to.as_str()).filter(|name| !name.is_empty());
-            raft.hand_over(to).await
+            raft.transfer_leadership(to).await
         });
         let done = done
             .await

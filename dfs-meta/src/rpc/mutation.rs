@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
     node::NodeState,
 };
 use dfs_proto::{
@@ -47,7 +47,7 @@ impl Service {
             _ => None,
         };
         let left = match &op {
-            Op::LeaveFile { file_id } => self.raft.peek(|state| state.held_by(*file_id)),
+            Op::LeaveFile { file_id } => self.raft.read_local(|state| state.held_by(*file_id)),
             _ => Vec::new(),
         };
         let (published, chunks): (_, Vec<&CommittedChunk>) = match &op {
@@ -69,9 +69,9 @@ impl Service {
             _ => None,
         };
         let applied = match &op {
-            Op::Create { .. } => Some(Point::CreateApplied),
-            Op::CommitFile { .. } | Op::CommitChanges { .. } => Some(Point::PublishApplied),
-            Op::Restore { .. } => Some(Point::RestoreApplied),
+            Op::Create { .. } => Some(Failpoint::CreateApplied),
+            Op::CommitFile { .. } | Op::CommitChanges { .. } => Some(Failpoint::CommitApplied),
+            Op::Restore { .. } => Some(Failpoint::RestoreApplied),
             _ => None,
         };
         let command = Command::Mutate {
@@ -81,7 +81,7 @@ impl Service {
             op,
         };
         let reply = self.control.apply(command).await?;
-        applied.into_iter().for_each(crash::point);
+        applied.into_iter().for_each(failpoint::hit);
         self.control.left_behind(left);
         if let Some(file) = published {
             // This may fail, because it only saves work.
@@ -106,7 +106,7 @@ impl Service {
                 };
                 let tells_dir = parent.is_some() || published.is_some();
                 let dir = if tells_dir {
-                    self.raft.peek(dir_now)
+                    self.raft.read_local(dir_now)
                 } else {
                     None
                 };
@@ -168,13 +168,13 @@ impl Service {
         // answers.
         if self
             .raft
-            .peek(|state| out_of_reach(state, chunks, &gone).next().is_none())
+            .read_local(|state| out_of_reach(state, chunks, &gone).next().is_none())
         {
             return Ok(());
         }
         let lost: BTreeSet<ChunkId> = self
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 // If this mutation was already applied and its answer was lost, the client gets that answer again.
                 let is_done = state
                     .session(session)
@@ -242,7 +242,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             uid,
             gid,
             exclusive,
-            draw,
+            nonce: draw,
         }) => Op::Create {
             parent: InodeId(parent),
             name: name.into(),
@@ -328,7 +328,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
             ino: InodeId(ino),
             name: name.into(),
         },
-        Wire::OpenWrite(v1::OpenWrite { ino, draw }) => Op::OpenWrite {
+        Wire::OpenWrite(v1::OpenWrite { ino, nonce: draw }) => Op::OpenWrite {
             ino: InodeId(ino),
             file_id: drawn(&draw)?,
         },
@@ -361,7 +361,7 @@ fn op(wire: mutate_request::Op) -> Result<Op, RpcError> {
 /// The id of a pending version. Older clients send no random bytes for it.
 fn drawn(draw: &[u8]) -> Result<FileId, RpcError> {
     match <[u8; FileId::LEN]>::try_from(draw) {
-        Ok(draw) => Ok(FileId::drawn(draw)),
+        Ok(draw) => Ok(FileId::from_nonce(draw)),
         Err(_) if draw.is_empty() => Ok(FileId::random()),
         Err(_) => Err(invalid(format!(
             "a version is drawn from {} bytes, {} are given",
@@ -402,8 +402,8 @@ fn commit_file(commit: v1::CommitFile) -> Result<Op, RpcError> {
         file_id,
         size,
         chunks,
-        set,
-        done,
+        attrs: set,
+        release_lease: done,
     } = commit;
     let file_id = convert::file_id(&file_id)?;
     let chunks = chunks
@@ -426,8 +426,8 @@ fn commit_changes(commit: v1::CommitChanges) -> Result<Op, RpcError> {
         base,
         size,
         chunks,
-        set,
-        done,
+        attrs: set,
+        release_lease: done,
     } = commit;
     let (file_id, base) = (convert::file_id(&file_id)?, convert::file_id(&base)?);
     let changed = |v1::ChangedChunk { index, chunk }| {
@@ -457,7 +457,7 @@ fn committed_chunk(wire: v1::CommittedChunk) -> Result<CommittedChunk, RpcError>
         length,
         sha256,
         replicas,
-        slots,
+        hole_run: slots,
     } = wire;
     let chunk = convert::chunk_id(&chunk_id)?;
     let sha256 = hash(chunk, &sha256)?;

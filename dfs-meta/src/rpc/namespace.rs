@@ -15,7 +15,7 @@ impl Service {
         let name = request.name;
         let found = self
             .raft
-            .read(|state| state.lookup(session(request.session_id), parent, &name))
+            .read_linearizable(|state| state.lookup(session(request.session_id), parent, &name))
             .await?;
         let attr = found.map_err(|code| {
             RpcError::new(
@@ -35,7 +35,7 @@ impl Service {
         let ino = InodeId(request.ino);
         let found = self
             .raft
-            .read(|state| state.getattr(session(request.session_id), ino))
+            .read_linearizable(|state| state.getattr(session(request.session_id), ino))
             .await?;
         let attr = found.map_err(|code| of_inode(code, ino))?;
         Ok(v1::AttrResponse {
@@ -55,7 +55,7 @@ impl Service {
         let own = session(request.session_id);
         let page = self
             .raft
-            .read(|state| state.readdir(own, ino, &request.after, limit))
+            .read_linearizable(|state| state.readdir(own, ino, &request.after, limit))
             .await?;
         let page = page.map_err(|code| of_inode(code, ino))?;
         let entries = page
@@ -82,7 +82,7 @@ impl Service {
         let ino = InodeId(request.ino);
         let target = self
             .raft
-            .read(|state| state.readlink(ino))
+            .read_linearizable(|state| state.readlink(ino))
             .await?
             .map_err(|code| of_inode(code, ino))?;
         Ok(v1::ReadLinkResponse {
@@ -97,7 +97,7 @@ impl Service {
         let ino = InodeId(request.ino);
         let value = self
             .raft
-            .read(|state| state.getxattr(ino, &request.name))
+            .read_linearizable(|state| state.getxattr(ino, &request.name))
             .await?;
         Ok(v1::GetXattrResponse {
             value: value.map_err(|code| of_inode(code, ino))?.into(),
@@ -111,7 +111,7 @@ impl Service {
         let ino = InodeId(request.ino);
         let names = self
             .raft
-            .read(|state| state.listxattr(ino))
+            .read_linearizable(|state| state.listxattr(ino))
             .await?
             .map_err(|code| of_inode(code, ino))?;
         Ok(v1::ListXattrResponse {
@@ -127,14 +127,14 @@ impl Service {
     ) -> Result<v1::StatFsResponse, RpcError> {
         let (nodes, counters, replication) = self
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 let counted = |node: &&Node| node.share() == Share::Counted;
                 let nodes: Vec<Node> = state.nodes().filter(counted).cloned().collect();
                 (nodes, state.counters(), state.settings().replication)
             })
             .await?;
         let figures = self.control.figures(&nodes)?;
-        let sum = |of: fn(&crate::control::NodeFigures) -> u64| {
+        let sum = |of: fn(&crate::control::NodeStats) -> u64| {
             figures.iter().map(of).fold(0, u64::saturating_add)
         };
         let capacity = sum(|f| f.capacity_bytes);

@@ -1,10 +1,10 @@
 //! Calls of storage nodes: registration, heartbeats, receipts, repair results.
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk::DiskReport, layout::CHUNK_SIZE_MAX};
+use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX};
 use dfs_proto::{
     WIRE_VERSION,
-    convert::{self, disk::clean, id_bytes},
+    convert::{self, disk::sanitize, id_bytes},
     status::RpcError,
     transport::check_address,
     v1,
@@ -13,10 +13,10 @@ use dfs_proto::{
 use super::{Service, invalid, session::millis};
 use crate::{
     control::{
-        disks::Quarantined,
-        heartbeat::{Heartbeat, Orders, Registration},
-        inventory::{Held, Page},
-        repair::Cause,
+        disks::QuarantinedReplica,
+        heartbeat::{Heartbeat, NodeCommands, NodeRegistration},
+        inventory::{ReportedReplica, ReportPage},
+        repair::FailureCause,
         reports::RepairResult,
     },
     fsm::Receipt,
@@ -100,7 +100,7 @@ impl Service {
         request: v1::CommitChunkRequest,
     ) -> Result<v1::CommitChunkResponse, RpcError> {
         let receipts = request
-            .receipts
+            .acks
             .into_iter()
             .map(receipt)
             .collect::<Result<_, _>>()?;
@@ -124,12 +124,12 @@ impl Service {
             .map(outcome)
             .collect::<Result<_, _>>()?;
         self.control
-            .repair_results(NodeId(request.node_id), results, request.arrived_bytes)
+            .repair_results(NodeId(request.node_id), results, request.in_flight_bytes)
             .await?;
         Ok(v1::ReportRepairResultResponse {})
     }
 
-    fn orders_to_wire(&self, orders: Orders) -> v1::HeartbeatResponse {
+    fn orders_to_wire(&self, orders: NodeCommands) -> v1::HeartbeatResponse {
         let repair = orders
             .repair
             .into_iter()
@@ -152,20 +152,20 @@ impl Service {
                 .map(|chunk| id_bytes(chunk.as_bytes()))
                 .collect(),
             repair: repair.collect(),
-            inventory: orders.inventory.map(|page| v1::InventoryRequest {
+            full_report: orders.full_report.map(|page| v1::ChunkReportRequest {
                 after: page
                     .after
                     .map(|chunk| id_bytes(chunk.as_bytes()))
                     .unwrap_or_default(),
                 limit: page.limit,
-                run: page.run,
-                names_only: page.names_only,
+                report_id: page.id,
+                ids_only: page.ids_only,
             }),
             more: orders.more,
             leader_term: orders.term,
-            leadership: orders.leadership,
-            confirm: orders
-                .confirm
+            leader_incarnation: orders.leader_incarnation,
+            verify: orders
+                .verify
                 .iter()
                 .map(|chunk| id_bytes(chunk.as_bytes()))
                 .collect(),
@@ -182,7 +182,7 @@ fn node_uuid(bytes: &[u8]) -> Result<Uuid, RpcError> {
     uuid.ok_or_else(|| invalid("a node's uuid has 16 bytes, not all zero"))
 }
 
-fn registration(request: v1::RegisterNodeRequest) -> Result<Registration, RpcError> {
+fn registration(request: v1::RegisterNodeRequest) -> Result<NodeRegistration, RpcError> {
     let uuid = node_uuid(&request.node_uuid)?;
     check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
     let is_text = |text: &str| text.len() <= TEXT_MAX && !text.chars().any(char::is_control);
@@ -195,7 +195,7 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<Registration, RpcErr
             "a node's name, rack and address are texts of at most {TEXT_MAX} bytes"
         )));
     }
-    Ok(Registration {
+    Ok(NodeRegistration {
         uuid,
         name: request.name,
         address: request.address,
@@ -209,10 +209,10 @@ fn registration(request: v1::RegisterNodeRequest) -> Result<Registration, RpcErr
 
 fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
     let page = request
-        .inventory
+        .full_report
         .map(|page| {
-            Ok::<_, RpcError>(Page {
-                run: page.run,
+            Ok::<_, RpcError>(ReportPage {
+                request_id: page.report_id,
                 chunks: held(page.chunks)?,
                 last: page.last,
             })
@@ -229,31 +229,31 @@ fn heartbeat(request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
         removed: chunk_ids(&request.removed)?,
         deleted: chunk_ids(&request.deleted)?,
         unreachable: request.unreachable.into_iter().map(NodeId).collect(),
-        seq: request.inventory_seq,
+        seq: request.report_seq,
         page,
-        confirmed: chunk_ids(&request.confirmed)?,
+        verified: chunk_ids(&request.verified)?,
         quarantined: request
             .quarantined
             .into_iter()
             .map(quarantined)
             .collect::<Result<_, _>>()?,
         notices: request
-            .notices
+            .disk_events
             .into_iter()
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,
         disks: disks(request.disks)?,
-        scrub_order: request.scrub_order,
-        inventory_due: request.inventory_due,
+        executed_scrub_command: request.applied_scrub_command,
+        full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
     })
 }
 
-fn quarantined(wire: v1::QuarantinedCopy) -> Result<Quarantined, RpcError> {
-    Ok(Quarantined {
+fn quarantined(wire: v1::QuarantinedReplica) -> Result<QuarantinedReplica, RpcError> {
+    Ok(QuarantinedReplica {
         chunk: convert::chunk_id(&wire.chunk_id)?,
-        disk: clean(&wire.disk),
-        reason: clean(&wire.reason),
+        disk: sanitize(&wire.disk),
+        reason: sanitize(&wire.reason),
     })
 }
 
@@ -267,11 +267,11 @@ fn disks(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcError> {
     wire.into_iter().map(TryInto::try_into).collect()
 }
 
-fn held(wire: Vec<v1::HeldChunk>) -> Result<Vec<Held>, RpcError> {
+fn held(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcError> {
     wire.into_iter()
         .map(|held| {
             let chunk = convert::chunk_id(&held.chunk_id)?;
-            Ok(Held {
+            Ok(ReportedReplica {
                 chunk,
                 file: convert::file_id(&held.file_id)?,
                 length: held.length,
@@ -281,7 +281,7 @@ fn held(wire: Vec<v1::HeldChunk>) -> Result<Vec<Held>, RpcError> {
 }
 
 fn outcome(wire: v1::RepairOutcome) -> Result<RepairResult, RpcError> {
-    let failure = (wire.code != 0).then(|| Cause {
+    let failure = (wire.code != 0).then(|| FailureCause {
         code: ErrorCode::from_wire(wire.code).unwrap_or(ErrorCode::Io),
         message: wire
             .message
@@ -303,7 +303,7 @@ fn chunk_ids(wire: &[Bytes]) -> Result<Vec<ChunkId>, RpcError> {
     wire.iter().map(|bytes| convert::chunk_id(bytes)).collect()
 }
 
-fn receipt(wire: v1::ChunkReceipt) -> Result<Receipt, RpcError> {
+fn receipt(wire: v1::ReplicaAck) -> Result<Receipt, RpcError> {
     let chunk = convert::chunk_id(&wire.chunk_id)?;
     if wire.length == 0 || wire.length > CHUNK_SIZE_MAX || wire.replicas.len() > REPLICAS_MAX {
         return Err(invalid(format!("malformed receipt of chunk {chunk}")));

@@ -12,9 +12,9 @@ use dfs_proto::{
 use super::{Service, admin::chunks_to_wire, invalid, session::millis};
 use crate::{
     control::{
-        patience::{FILES_TIME, Patience},
-        repair::{Failure, Verdict},
-        repairs::{Figures, LimitChange, NodeLoad, Queued},
+        patience::{FILE_SCAN_BUDGET, ScanBudget},
+        repair::{RepairFailure, PlanOutcome},
+        repairs::{RepairStats, LimitChange, NodeRepairLoad, ChunkRepairStatus},
     },
     fsm::{Node, RepairLimits, State},
 };
@@ -31,7 +31,7 @@ impl Service {
     ) -> Result<v1::RepairStatusResponse, RpcError> {
         let (limits, counters, nodes) = self
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 (
                     state.repair_limits(),
                     state.counters(),
@@ -84,12 +84,12 @@ impl Service {
         let wanted: BTreeSet<ChunkId> = chunks.iter().map(|queued| queued.chunk).collect();
         // Visits many versions.
         let look = move |state: &State| {
-            let mut patience = Patience::new(FILES_TIME);
-            let paths = state.paths_of_chunks(&wanted, || patience.go_on());
-            (state.under_replicated_count(), paths, patience.is_over())
+            let mut patience = ScanBudget::new(FILE_SCAN_BUDGET);
+            let paths = state.paths_of_chunks(&wanted, || patience.try_step());
+            (state.under_replicated_count(), paths, patience.is_exhausted())
         };
-        let (total, paths, more_paths) = self.raft.read_aside(look).await?;
-        let to_wire = |queued: Queued| {
+        let (total, paths, more_paths) = self.raft.read_blocking(look).await?;
+        let to_wire = |queued: ChunkRepairStatus| {
             let path = paths
                 .get(&queued.chunk)
                 .map(|path| path.to_vec().into())
@@ -104,7 +104,7 @@ impl Service {
             chunks,
             total: total as u64,
             end,
-            more_paths,
+            paths_incomplete: more_paths,
         })
     }
 
@@ -124,13 +124,13 @@ impl Service {
             .map(|id| convert::chunk_id(id))
             .collect::<Result<_, _>>()?;
         let begun = self.control.repair_now(&chunks).await?;
-        let counters = self.raft.read(|state| state.counters()).await?;
+        let counters = self.raft.read_linearizable(|state| state.counters()).await?;
         let figures = self.control.repair_figures(&counters)?;
         Ok(v1::RepairNowResponse {
-            forgiven: begun.forgiven as u64,
+            backoffs_cleared: begun.backoffs_cleared as u64,
             chunks: begun.chunks.into_iter().map(queued_to_wire).collect(),
-            active_copies: figures.active,
-            lacking_copies: figures.lacking,
+            active_replicas: figures.active,
+            missing_replicas: figures.missing,
         })
     }
 
@@ -168,36 +168,36 @@ fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
     }
 }
 
-pub(super) fn figures_to_wire(figures: Figures) -> v1::RepairProgress {
+pub(super) fn figures_to_wire(figures: RepairStats) -> v1::RepairProgress {
     v1::RepairProgress {
-        active_copies: figures.active,
+        active_replicas: figures.active,
         active_urgent: figures.urgent,
         active_bytes: figures.active_bytes,
-        lacking_copies: figures.lacking,
-        lacking_bytes: figures.lacking_bytes,
+        missing_replicas: figures.missing,
+        missing_bytes: figures.missing_bytes,
         chunks_per_s: figures.rate.chunks_per_s,
         bytes_per_s: figures.rate.bytes_per_s,
         eta_ms: figures.eta.map(millis),
         over_replicated: figures.over_replicated,
         trimming: figures.trimming,
-        no_room: figures.no_room,
+        out_of_space: figures.out_of_space,
     }
 }
 
-fn failure_to_wire(failure: Failure) -> v1::RepairFailure {
+fn failure_to_wire(failure: RepairFailure) -> v1::RepairFailure {
     v1::RepairFailure {
         chunk_id: id_bytes(failure.chunk.as_bytes()),
         node_id: failure.node.0,
-        sent: failure.sent,
+        is_source: failure.was_source,
         failures: failure.failures,
         ago_ms: millis(failure.ago),
-        again_in_ms: millis(failure.again_in),
+        retry_in_ms: millis(failure.retry_in),
         code: failure.cause.code as u32,
         message: failure.cause.message,
     }
 }
 
-fn load_to_wire(load: NodeLoad) -> v1::RepairNode {
+fn load_to_wire(load: NodeRepairLoad) -> v1::RepairNode {
     v1::RepairNode {
         node_id: load.node.0,
         name: load.name,
@@ -208,7 +208,7 @@ fn load_to_wire(load: NodeLoad) -> v1::RepairNode {
     }
 }
 
-fn queued_to_wire(queued: Queued) -> v1::QueuedChunk {
+fn queued_to_wire(queued: ChunkRepairStatus) -> v1::QueuedChunk {
     let (source, target) = queued
         .route
         .map_or((0, 0), |(source, target)| (source.0, target.0));
@@ -216,9 +216,9 @@ fn queued_to_wire(queued: Queued) -> v1::QueuedChunk {
         chunk_id: id_bytes(queued.chunk.as_bytes()),
         length: queued.length,
         live: queued.live,
-        wanted: queued.wanted,
-        holders: queued.holders.iter().map(|node| node.0).collect(),
-        wait: wait_to_wire(queued.verdict).into(),
+        target_replication: queued.target,
+        replicas: queued.replicas.iter().map(|node| node.0).collect(),
+        wait: wait_to_wire(queued.outcome).into(),
         failure: queued.failure.map(failure_to_wire),
         source,
         target,
@@ -226,16 +226,16 @@ fn queued_to_wire(queued: Queued) -> v1::QueuedChunk {
     }
 }
 
-fn wait_to_wire(verdict: Verdict) -> v1::RepairWait {
+fn wait_to_wire(verdict: PlanOutcome) -> v1::RepairWait {
     match verdict {
-        Verdict::Planned => v1::RepairWait::Next,
-        Verdict::Enough => v1::RepairWait::Enough,
-        Verdict::InWork => v1::RepairWait::InWork,
-        Verdict::Fresh => v1::RepairWait::Fresh,
-        Verdict::NoSource => v1::RepairWait::NoSource,
-        Verdict::NoTarget => v1::RepairWait::NoTarget,
-        Verdict::Paused => v1::RepairWait::Paused,
-        Verdict::Busy => v1::RepairWait::Busy,
-        Verdict::Throttled => v1::RepairWait::Throttled,
+        PlanOutcome::Planned => v1::RepairWait::Next,
+        PlanOutcome::Satisfied => v1::RepairWait::Satisfied,
+        PlanOutcome::Running => v1::RepairWait::Running,
+        PlanOutcome::Grace => v1::RepairWait::Grace,
+        PlanOutcome::NoSource => v1::RepairWait::NoSource,
+        PlanOutcome::NoTarget => v1::RepairWait::NoTarget,
+        PlanOutcome::Backoff => v1::RepairWait::Backoff,
+        PlanOutcome::Busy => v1::RepairWait::Busy,
+        PlanOutcome::Throttled => v1::RepairWait::Throttled,
     }
 }

@@ -3,7 +3,7 @@
 use dfs_proto::{status::RpcError, v1};
 
 use super::Service;
-use crate::{control::replication::Prospect, fsm::Settings};
+use crate::{control::replication::ReplicationPreview, fsm::Settings};
 
 impl Service {
     pub(super) async fn handle_set_replication(
@@ -25,16 +25,16 @@ impl Service {
             write_quorum,
             ..
         } = settings;
-        let Prospect {
+        let ReplicationPreview {
             copy_bytes,
-            room_bytes,
+            free_bytes: room_bytes,
             warnings,
         } = prospect;
         Ok(v1::SetReplicationResponse {
             replication,
             write_quorum,
             copy_bytes,
-            room_bytes,
+            free_bytes: room_bytes,
             warnings,
         })
     }

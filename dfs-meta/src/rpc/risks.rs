@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{NodeId, node::Health};
+use dfs_common::{NodeId, node::NodeLiveness};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -65,7 +65,7 @@ impl Counting {
         if !is_good(&last.borrow()) && !self.is_under_way.swap(true, Ordering::AcqRel) {
             let counting = Arc::clone(self);
             let begun = Instant::now();
-            drop(dfs_proto::machine::spawn_blocking(move || {
+            drop(dfs_proto::sim_hooks::spawn_blocking(move || {
                 let risks = state.risks();
                 let until = Instant::now() + FIGURES_TTL_MIN.max(begun.elapsed() * 10);
                 counting.last.send_replace(Some(Counted {
@@ -92,7 +92,7 @@ impl Counting {
 fn silent_nodes(state: &State) -> Vec<(NodeId, i64)> {
     state
         .nodes()
-        .filter(|node| node.health == Health::Suspect)
+        .filter(|node| node.health == NodeLiveness::Suspect)
         .map(|node| (node.id, node.since_ns))
         .collect()
 }

@@ -2,13 +2,13 @@
 
 use dfs_common::{NodeId, clock::unix_now_ns};
 use dfs_proto::{
-    convert::{disk::scrub_verb, state_to_wire},
+    convert::{disk::scrub_action, state_to_wire},
     status::RpcError,
     v1,
 };
 
 use super::Service;
-use crate::{control::disks::ScrubNode, fsm::Node};
+use crate::{control::disks::NodeScrubStatus, fsm::Node};
 
 impl Service {
     pub(super) async fn handle_scrub_status(
@@ -17,7 +17,7 @@ impl Service {
     ) -> Result<v1::ScrubStatusResponse, RpcError> {
         let nodes: Vec<Node> = self
             .raft
-            .read(|state| state.nodes().cloned().collect())
+            .read_linearizable(|state| state.nodes().cloned().collect())
             .await?;
         let scrubs = self.control.scrubs(&nodes)?;
         let nodes = nodes
@@ -33,26 +33,26 @@ impl Service {
 
     pub(super) async fn handle_order_scrub(
         &self,
-        request: v1::OrderScrubRequest,
-    ) -> Result<v1::OrderScrubResponse, RpcError> {
-        let verb = scrub_verb(request.verb)?;
+        request: v1::ControlScrubRequest,
+    ) -> Result<v1::ControlScrubResponse, RpcError> {
+        let verb = scrub_action(request.action)?;
         let nodes: Vec<NodeId> = request.node_ids.into_iter().map(NodeId).collect();
         let (number, told) = self.control.order_scrub(verb, &nodes).await?;
-        Ok(v1::OrderScrubResponse {
-            number,
+        Ok(v1::ControlScrubResponse {
+            seq: number,
             node_ids: told.into_iter().map(|node| node.0).collect(),
         })
     }
 }
 
-fn node_to_wire(node: &Node, scrub: &ScrubNode) -> v1::ScrubNode {
+fn node_to_wire(node: &Node, scrub: &NodeScrubStatus) -> v1::ScrubNode {
     v1::ScrubNode {
         node_id: node.id.0,
         name: node.name.clone(),
         state: state_to_wire(node.state()).into(),
         disks: scrub.disks.iter().map(Into::into).collect(),
-        order_taken: scrub.order_taken,
-        order_pending: scrub.order_pending,
-        checks: scrub.checks as u64,
+        applied_command: scrub.executed_command,
+        pending_command: scrub.pending_command,
+        pending_verifications: scrub.pending_verifications as u64,
     }
 }

@@ -83,7 +83,7 @@ impl AdminService for Service {
         set_repair_limits(SetRepairLimitsRequest) -> SetRepairLimitsResponse => handle_set_repair_limits;
         set_replication(SetReplicationRequest) -> SetReplicationResponse => handle_set_replication;
         scrub_status(ScrubStatusRequest) -> ScrubStatusResponse => handle_scrub_status;
-        order_scrub(OrderScrubRequest) -> OrderScrubResponse => handle_order_scrub;
+        order_scrub(ControlScrubRequest) -> ControlScrubResponse => handle_order_scrub;
         remove_meta_node(RemoveMetaNodeRequest) -> RemoveMetaNodeResponse => handle_remove_meta_node;
         transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse => handle_transfer_leader;
         finish_restore(FinishRestoreRequest) -> FinishRestoreResponse => handle_finish_restore;
@@ -91,7 +91,7 @@ impl AdminService for Service {
         rebalance(RebalanceRequest) -> RebalanceResponse => handle_rebalance;
     }
 
-    type AddMetaNodeStream = Answers<v1::MetaChange>;
+    type AddMetaNodeStream = Answers<v1::MembershipProgress>;
     type BackupStream = Answers<v1::BackupPart>;
 
     fn add_meta_node<'life, 'future>(

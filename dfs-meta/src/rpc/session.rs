@@ -9,7 +9,7 @@ use dfs_proto::{
 
 use super::{Service, invalid};
 use crate::{
-    control::sessions::Renewal,
+    control::sessions::PinReport,
     fsm::{Command, Reply, Settings},
 };
 
@@ -45,7 +45,7 @@ impl Service {
                 "a session was answered with something else",
             ));
         };
-        let (opened_ns, settings) = self.raft.peek(|state| {
+        let (opened_ns, settings) = self.raft.read_local(|state| {
             (
                 state.session(session).map(|found| found.opened_ns),
                 state.settings(),
@@ -71,7 +71,7 @@ impl Service {
         &self,
         request: v1::RenewSessionRequest,
     ) -> Result<v1::RenewSessionResponse, RpcError> {
-        let renewal = Renewal {
+        let renewal = PinReport {
             full: request.full,
             pins: file_ids(&request.pins)?,
             unpins: file_ids(&request.unpins)?,
@@ -98,7 +98,7 @@ impl Service {
         request: v1::CloseSessionRequest,
     ) -> Result<v1::CloseSessionResponse, RpcError> {
         let session = SessionId(request.session_id);
-        let left = self.raft.peek(|state| state.held_by_session(session));
+        let left = self.raft.read_local(|state| state.held_by_session(session));
         self.control
             .apply(Command::CloseSession { session })
             .await?;
@@ -109,7 +109,7 @@ impl Service {
 
     /// The cluster's id, once it has one.
     pub(super) async fn cluster_id(&self) -> Result<ClusterId, RpcError> {
-        let found = self.raft.read(|state| state.cluster_id()).await?;
+        let found = self.raft.read_linearizable(|state| state.cluster_id()).await?;
         found.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the cluster is being formed"))
     }
 

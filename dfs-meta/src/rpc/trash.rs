@@ -33,7 +33,7 @@ impl Service {
             limit => limit.min(PAGE_MAX),
         };
         self.raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 let page = filter.page(state, after, limit);
                 let entries = page.found.iter().filter_map(|id| {
                     let (entry, size) = state.trashed(*id)?;
@@ -58,7 +58,7 @@ impl Service {
         let after = cursor(request.after)?;
         let (page, bytes) = self
             .raft
-            .read(|state| {
+            .read_linearizable(|state| {
                 let page = filter.page(state, after, PAGE_MAX);
                 let bytes = page
                     .found
@@ -111,7 +111,7 @@ impl Service {
                 return Err(invalid("the trash keeps content for ten years at most"));
             }
             let retention_ns = i64::try_from(request.retention_ms * 1_000_000).unwrap_or(i64::MAX);
-            let old_ms = self.raft.read(retention_ms).await?;
+            let old_ms = self.raft.read_linearizable(retention_ms).await?;
             self.control
                 .apply(Command::SetTrashRetention { retention_ns })
                 .await?;
@@ -123,7 +123,7 @@ impl Service {
             );
         }
         self.raft
-            .read(|state| v1::TrashRetentionResponse {
+            .read_linearizable(|state| v1::TrashRetentionResponse {
                 retention_ms: retention_ms(state),
                 versions: state.counters().trash_versions,
             })
@@ -157,7 +157,7 @@ impl Filter {
     fn new(wire: Option<v1::TrashFilter>) -> Result<Self, RpcError> {
         let v1::TrashFilter {
             path,
-            whole,
+            subtree: whole,
             since_ns,
             until_ns,
             file_id,

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Service;
 use crate::{
     fsm::Change,
-    raft::{News, Position},
+    raft::{ChangeBatch, FeedPosition},
 };
 
 /// Most changes in one answer: less than 1 MiB of names.
@@ -38,9 +38,9 @@ impl Service {
         request: v1::WatchRequest,
     ) -> Result<v1::WatchResponse, RpcError> {
         let session = SessionId(request.session_id);
-        let position = Position {
+        let position = FeedPosition {
             epoch: request.epoch,
-            number: request.number,
+            number: request.seq,
         };
         let begun = Instant::now();
         let deadline = begun + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
@@ -50,7 +50,7 @@ impl Service {
             let as_of = begun.elapsed();
             let news = self
                 .raft
-                .read(|_| self.raft.changes_since(position, session, CHANGES_MAX))
+                .read_linearizable(|_| self.raft.changes_since(position, session, CHANGES_MAX))
                 .await?;
             if news.is_reset || !news.changes.is_empty() || Instant::now() >= deadline {
                 return Ok(to_wire(news, as_of));
@@ -67,8 +67,8 @@ impl Service {
     }
 }
 
-fn to_wire(news: News, as_of: Duration) -> v1::WatchResponse {
-    let News {
+fn to_wire(news: ChangeBatch, as_of: Duration) -> v1::WatchResponse {
+    let ChangeBatch {
         position,
         is_reset,
         changes,
@@ -76,7 +76,7 @@ fn to_wire(news: News, as_of: Duration) -> v1::WatchResponse {
     } = news;
     let mut answer = v1::WatchResponse {
         epoch: position.epoch,
-        number: position.number,
+        seq: position.number,
         reset: is_reset,
         complete: is_complete,
         as_of_us: u64::try_from(as_of.as_micros()).unwrap_or(u64::MAX),

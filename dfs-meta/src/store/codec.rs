@@ -1,13 +1,14 @@
-//! Records on disk: one format byte, a CRC32C, then postcard.
+//! Value encoding: one format byte, a CRC32C, then postcard.
 //!
-//! The form is the same in the log and in separate files, so each record has its format and checksum, wherever it is.
+//! WAL records and the watermark file use the same encoding, so every value carries its own format
+//! and checksum.
 
 use dfs_common::checksum::crc32c;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::fsm::decode_whole;
 
-/// The current format. In the first one, publications had no attributes.
+/// The current format.
 const FORMAT: u8 = 2;
 /// Bytes before the payload.
 const HEADER_BYTES: usize = 5;
@@ -17,7 +18,7 @@ const HEADER_BYTES: usize = 5;
 pub(crate) enum CodecError {
     #[error("it is shorter than its header")]
     Short,
-    #[error("its format is {0}, known is {FORMAT}")]
+    #[error("its format is {0}, but only {FORMAT} is supported")]
     Format(u8),
     #[error("its checksum does not match")]
     Checksum,
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_changed_byte_is_found() {
+    fn any_changed_byte_is_detected() {
         let bytes = encode(&(7u64, "text")).unwrap();
         assert_eq!(decode::<(u64, String)>(&bytes).unwrap(), (7, "text".into()));
         assert_eq!(decode_prefix::<u64>(&bytes).unwrap(), 7);
@@ -72,7 +73,7 @@ mod tests {
         assert!(matches!(decode::<u64>(&[1, 2]), Err(CodecError::Short)));
         assert!(
             matches!(decode::<u64>(&bytes), Err(CodecError::Parse(_))),
-            "the text is left over"
+            "trailing bytes are an error"
         );
     }
 }

@@ -1,23 +1,24 @@
-//! The records of the log on disk: files that are only appended to.
+//! The write-ahead log: append-only segment files that hold the Raft log and hard state.
 //!
 //! ```text
-//! journal-0000000007   sealed: ends with its last record                 removed once all of its entries are purged
-//! journal-0000000008   sealed                                            oldest first, each synced before the next
-//! journal-0000000009   head, vote, committed, purged │ records │ zeros   appended to
+//! journal-0000000007   sealed: ends with its last record          deleted once all entries are purged,
+//! journal-0000000008   sealed                                     oldest first
+//! journal-0000000009   header, hard state │ records │ zeros       active
 //! ```
 //!
-//! A flush appends everything that was added since the last one, and ends with fdatasync. The file is filled with zeros
-//! ahead of the records, so that most flushes change neither its size nor its extents. They only write the blocks of
-//! the records, and cause no commit of the file system's journal. When a file has reached [`FILE_BYTES`], it is cut off
-//! after its last record and synced. Then the next file is created atomically. It begins with the last record of every
-//! other kind, so that older files are only needed for their entries.
+//! A flush appends everything buffered since the last one and ends with fdatasync. The active
+//! segment is zero-filled ahead of the records, so most flushes change neither its size nor its
+//! extents and need no file system journal commit. When a segment reaches [`SEGMENT_BYTES`], it is
+//! truncated after its last record and synced, and the next one is created atomically. Each segment
+//! starts with the current hard state (vote, committed and purged log id), so older segments are
+//! only needed for their entries.
 //!
-//! In a sealed file, a wrong checksum means damage, and the log is refused. In the last file, it ends the log: a crash
-//! may have cut the last write short, or only later parts of that write may have reached the disk. So the rest is cut
-//! off before the first write. Whether it was acknowledged is known to [`super::mark`], which is always asked before
-//! anything is cut off.
+//! In a sealed segment, a checksum mismatch is corruption and the log is rejected. In the active
+//! segment it marks the end of the log, because a crash may have torn the last write. The torn tail
+//! is truncated before the first new write, but only after the durable watermark has shown that it
+//! was never acknowledged.
 //!
-//! The thread in [`super::writer`] makes all changes. Any thread may read.
+//! Only the writer thread modifies the log. Any thread may read.
 
 mod record;
 mod salvage;
@@ -32,128 +33,127 @@ use std::{
 };
 
 use dfs_common::{
-    crash::{self, Point},
-    durable,
+    failpoint::{self, Failpoint},
+    atomic_file,
 };
 use parking_lot::{Mutex, MutexGuard};
-use record::{HEAD_BYTES, Kind, Records, file_head, head, other_version, push};
+use record::{RECORD_HEADER_BYTES, RecordKind, Records, segment_header, head, other_version, push};
 
 use super::{
     StoreError,
     codec::{self, CodecError},
-    mark,
+    watermark,
 };
 use crate::raft::types::{Entry, LogId, Vote};
 
-/// Size at which the next file is started. Limits how much a purged log still holds, and how much is read at once at
-/// the start.
-pub(crate) const FILE_BYTES: u64 = 16 << 20;
-/// Number of zeros that are written at a time. This makes about one in a few thousand flushes slow.
+/// Segment size in bytes. Bounds the space held by purged entries and the size of one read at
+/// startup.
+pub(crate) const SEGMENT_BYTES: u64 = 16 << 20;
+/// Number of bytes zero-filled at a time. This makes about one in a few thousand flushes slow.
 const FILL_BYTES: usize = 512 << 10;
 
 const PREFIX: &str = "journal-";
 
-pub(crate) use salvage::Salvage;
+pub(crate) use salvage::SalvagedLog;
 
-pub(crate) struct Journal {
+pub(crate) struct Wal {
     root: PathBuf,
-    file_bytes: u64,
-    index: Mutex<Index>,
-    tail: Mutex<Tail>,
+    segment_bytes: u64,
+    index: Mutex<WalIndex>,
+    tail: Mutex<ActiveSegment>,
 }
 
-/// The location of everything. Never locked during a write.
+/// The in-memory index of entries and segments. Never locked during a write.
 #[derive(Default)]
-struct Index {
-    entries: BTreeMap<u64, Extent>,
-    /// The files by their number; the last one is appended to.
+struct WalIndex {
+    entries: BTreeMap<u64, RecordLocation>,
+    /// Segments by number; the last one is active.
     files: BTreeMap<u64, Arc<File>>,
-    /// Sizes of the sealed files in bytes.
+    /// Sizes of the sealed segments in bytes.
     sealed_bytes: BTreeMap<u64, u64>,
 }
 
 /// The location of an entry's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Extent {
+struct RecordLocation {
     file: u64,
     at: u64,
     length: u32,
 }
 
-/// The end of the journal, used by the writer.
-struct Tail {
+/// The active segment, used by the writer.
+struct ActiveSegment {
     number: u64,
     file: Arc<File>,
     /// End of the last record in the file.
     end: u64,
-    /// Length of the file. From `end` on, it has zeros, unless it is `torn`.
+    /// Length of the file. Bytes from `end` on are zero unless `torn` is set.
     filled: u64,
-    /// Whether a crash has left something after `end`.
+    /// Whether a crash left a partial write after `end`.
     torn: bool,
-    /// What the next flush writes.
+    /// Records buffered for the next flush.
     unwritten: Vec<u8>,
     /// Whether `unwritten` contains entries.
     has_entries: bool,
-    singles: Singles,
-    /// Whether entries were purged since files were last removed.
+    hard_state: HardState,
+    /// Whether entries were purged since segments were last deleted.
     purged: bool,
 }
 
-/// The last record of each kind except entries, encoded.
+/// The latest vote, committed and purged records, encoded.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
-struct Singles {
+struct HardState {
     vote: Option<Vec<u8>>,
     committed: Option<Vec<u8>>,
     purged: Option<(u64, Vec<u8>)>,
 }
 
-/// The contents of the journal, except the payload of the entries.
+/// The contents of the WAL, without entry payloads.
 #[derive(Default)]
-pub(crate) struct Contents {
+pub(crate) struct WalContents {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    /// Position and encoded size in bytes of each entry, in order.
+    /// Log id and encoded size in bytes of each entry, in order.
     pub(crate) entries: Vec<(LogId, u32)>,
 }
 
-impl Journal {
-    /// Opens the files in `root`, and reads and checks everything. A file that reaches `file_bytes` is followed by the
-    /// next one.
-    pub(crate) fn open(root: &Path, file_bytes: u64) -> Result<(Self, Contents), StoreError> {
+impl Wal {
+    /// Opens and verifies the segments in `root`. The size argument sets the length at which a
+    /// segment is sealed.
+    pub(crate) fn open(root: &Path, segment_bytes: u64) -> Result<(Self, WalContents), StoreError> {
         let failed = |error: io::Error| match error {
-            full if durable::is_full(&full) => StoreError::Full {
+            full if atomic_file::is_full(&full) => StoreError::Full {
                 path: root.to_owned(),
             },
             other => StoreError::io(root)(other),
         };
-        durable::create_dir_all(root).map_err(failed)?;
-        let mut numbers = numbers(root)?;
-        if numbers.is_empty() {
+        atomic_file::create_dir_all(root).map_err(failed)?;
+        let mut segment_numbers = segment_numbers(root)?;
+        if segment_numbers.is_empty() {
             let path = path_of(root, 1);
-            durable::write_file(&path, &file_head(1)).map_err(failed)?;
-            numbers.push(1);
+            atomic_file::write_file(&path, &segment_header(1)).map_err(failed)?;
+            segment_numbers.push(1);
         }
-        // A process that was killed may have renamed or removed a file without syncing the directory. From here on, the
-        // names must be durable.
-        durable::sync_dir(root).map_err(failed)?;
-        if let Some(gap) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+        // A killed process may have renamed or removed a file without syncing the directory.
+        atomic_file::sync_dir(root).map_err(failed)?;
+        if let Some(gap) = segment_numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
             let path = path_of(root, gap[0] + 1);
             let reason = "the file is missing".to_owned();
             return Err(StoreError::Open { path, reason });
         }
         let mut replay = Replay::of(root);
         let mut tail = None;
-        for (at, number) in numbers.iter().enumerate() {
-            tail = Some(replay.file(*number, at + 1 == numbers.len())?);
+        for (at, number) in segment_numbers.iter().enumerate() {
+            tail = Some(replay.file(*number, at + 1 == segment_numbers.len())?);
         }
-        let tail = tail.expect("there is a file");
+        let tail = tail.expect("there is at least one segment");
         let contents = replay.contents()?;
         let index = Mutex::new(replay.index);
         Ok((
             Self {
                 root: root.to_owned(),
-                file_bytes,
+                segment_bytes,
                 index,
                 tail: Mutex::new(tail),
             },
@@ -161,48 +161,48 @@ impl Journal {
         ))
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
+    fn index(&self) -> MutexGuard<'_, WalIndex> {
         self.index.lock()
     }
 
-    fn tail(&self) -> MutexGuard<'_, Tail> {
+    fn tail(&self) -> MutexGuard<'_, ActiveSegment> {
         self.tail.lock()
     }
 
     /// Returns flushed entries with an index in `from..to`. Missing ones are left out.
     pub(crate) fn read(&self, from: u64, to: u64) -> Result<Vec<Entry>, StoreError> {
-        let extents: Vec<(u64, Extent, Arc<File>)> = {
+        let extents: Vec<(u64, RecordLocation, Arc<File>)> = {
             let index = self.index();
             let file = |number| {
                 index
                     .files
                     .get(&number)
-                    .expect("a file with entries is open")
+                    .expect("segments with entries are open")
                     .clone()
             };
             index
                 .entries
                 .range(from..to)
-                .map(|(entry, extent)| (*entry, *extent, file(extent.file)))
+                .map(|(entry, location)| (*entry, *location, file(location.file)))
                 .collect()
         };
         extents
             .into_iter()
-            .map(|(index, extent, file)| read_entry(&self.root, index, extent, &file))
+            .map(|(index, location, file)| read_entry(&self.root, index, location, &file))
             .collect()
     }
 
-    /// Adds encoded entries. Like every change, this is durable after [`Journal::flush`].
+    /// Buffers encoded entries. Like every change, they are durable after [`Wal::flush`].
     pub(crate) fn put_entries(&self, records: &[(u64, Vec<u8>)]) -> io::Result<()> {
         let tail = &mut *self.tail();
         let index = &mut *self.index();
         for (entry, value) in records {
             let length = u32::try_from(value.len()).map_err(io::Error::other)?;
-            let at = tail.end + (tail.unwritten.len() + HEAD_BYTES) as u64;
-            push(&mut tail.unwritten, tail.number, Kind::Entry, *entry, value);
+            let at = tail.end + (tail.unwritten.len() + RECORD_HEADER_BYTES) as u64;
+            push(&mut tail.unwritten, tail.number, RecordKind::Entry, *entry, value);
             index.entries.insert(
                 *entry,
-                Extent {
+                RecordLocation {
                     file: tail.number,
                     at,
                     length,
@@ -219,24 +219,24 @@ impl Journal {
         push(
             &mut tail.unwritten,
             tail.number,
-            Kind::Truncated,
+            RecordKind::Truncated,
             since,
             &[],
         );
         self.index().entries.split_off(&since);
     }
 
-    /// Discards the entries up to `upto`, which are no longer needed. `record` is the encoded position.
+    /// Discards the entries up to and including `upto`. `record` is the encoded log id.
     pub(crate) fn purge(&self, upto: u64, record: Vec<u8>) {
         let tail = &mut *self.tail();
         push(
             &mut tail.unwritten,
             tail.number,
-            Kind::Purged,
+            RecordKind::Purged,
             upto,
             &record,
         );
-        tail.singles.purged = Some((upto, record));
+        tail.hard_state.purged = Some((upto, record));
         tail.purged = true;
         let index = &mut *self.index();
         index.entries = index.entries.split_off(&(upto.saturating_add(1)));
@@ -245,35 +245,35 @@ impl Journal {
     /// Sets the vote.
     pub(crate) fn put_vote(&self, record: Vec<u8>) {
         let tail = &mut *self.tail();
-        push(&mut tail.unwritten, tail.number, Kind::Vote, 0, &record);
-        tail.singles.vote = Some(record);
+        push(&mut tail.unwritten, tail.number, RecordKind::Vote, 0, &record);
+        tail.hard_state.vote = Some(record);
     }
 
-    /// Sets the committed position.
+    /// Sets the committed log id.
     pub(crate) fn put_committed(&self, record: Vec<u8>) {
         let tail = &mut *self.tail();
         push(
             &mut tail.unwritten,
             tail.number,
-            Kind::Committed,
+            RecordKind::Committed,
             0,
             &record,
         );
-        tail.singles.committed = Some(record);
+        tail.hard_state.committed = Some(record);
     }
 
     /// Makes all changes so far durable.
     pub(crate) fn flush(&self) -> io::Result<()> {
         let tail = &mut *self.tail();
         if !tail.unwritten.is_empty() {
-            tail.write(self.file_bytes)?;
+            tail.write(self.segment_bytes)?;
             if std::mem::take(&mut tail.has_entries) {
-                crash::point(Point::LogWritten);
+                failpoint::hit(Failpoint::LogWritten);
             }
             tail.file.sync_data()?;
         }
-        if tail.end >= self.file_bytes {
-            self.begin_file(tail)?;
+        if tail.end >= self.segment_bytes {
+            self.roll_segment(tail)?;
         }
         if std::mem::take(&mut tail.purged) {
             self.remove_purged(tail.number);
@@ -281,22 +281,23 @@ impl Journal {
         Ok(())
     }
 
-    /// Seals the last file and begins the next one.
-    fn begin_file(&self, tail: &mut Tail) -> io::Result<()> {
+    /// Seals the active segment and creates the next one.
+    fn roll_segment(&self, tail: &mut ActiveSegment) -> io::Result<()> {
         tail.file.set_len(tail.end)?;
         tail.filled = tail.end;
         tail.file.sync_all()?;
-        crash::point(Point::LogSealed);
+        failpoint::hit(Failpoint::LogSealed);
         let number = tail.number + 1;
         let path = path_of(&self.root, number);
-        let bytes = tail.singles.first_bytes(number);
-        let named = durable::write_tmp(&path, &bytes)
-            .and_then(|tmp| durable::rename_past(Point::LogNamed, &tmp, &path));
+        let bytes = tail.hard_state.segment_prefix(number);
+        let named = atomic_file::write_tmp(&path, &bytes)
+            .and_then(|tmp| atomic_file::rename_with_failpoint(Failpoint::LogRenamed, &tmp, &path));
         match named {
-            // The current file may grow longer. The lack of space matters only when there is no room for an entry. But
-            // once the next file has its name, nothing may be written to the current one any more.
-            Err(error) if durable::is_full(&error) && !path.try_exists()? => {
-                tracing::warn!(path = %path.display(), %error, "no room for the next part of the log");
+            // Keep growing the current segment: a full disk only matters when an entry does not
+            // fit. But once the next segment has its final name, the current one must not be
+            // written again.
+            Err(error) if atomic_file::is_full(&error) && !path.try_exists()? => {
+                tracing::warn!(path = %path.display(), %error, "cannot create the next log segment: the disk is full");
                 return Ok(());
             }
             outcome => outcome?,
@@ -312,7 +313,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes the files whose entries are all purged. A failure only costs space, and is retried after the next purge.
+    /// Deletes the segments whose entries are all purged. A failure only costs space and is retried
+    /// after the next purge.
     fn remove_purged(&self, last: u64) {
         loop {
             let oldest = {
@@ -320,7 +322,7 @@ impl Journal {
                 let needed = index
                     .entries
                     .first_key_value()
-                    .map_or(last, |(_, extent)| extent.file);
+                    .map_or(last, |(_, location)| location.file);
                 index
                     .files
                     .keys()
@@ -330,21 +332,21 @@ impl Journal {
             };
             let Some(oldest) = oldest else { return };
             let path = path_of(&self.root, oldest);
-            // One after the other, so that a crash leaves no gap. The file is gone already if the directory could not be
-            // synced the last time.
-            let removed = durable::remove_file(&path).and_then(|()| {
-                crash::point(Point::LogRemoved);
-                durable::sync_dir(&self.root)
+            // Delete in order, so that a crash leaves no gap. The file is already gone if the
+            // previous directory sync failed.
+            let removed = atomic_file::remove_file(&path).and_then(|()| {
+                failpoint::hit(Failpoint::LogRemoved);
+                atomic_file::sync_dir(&self.root)
             });
             if let Err(error) = removed {
-                tracing::warn!(path = %path.display(), %error, "a purged part of the log cannot be removed now");
+                tracing::warn!(path = %path.display(), %error, "cannot delete a purged log segment");
                 return;
             }
             let mut index = self.index();
             index.files.remove(&oldest);
             index.sealed_bytes.remove(&oldest);
             drop(index);
-            crash::point(Point::LogShortened);
+            failpoint::hit(Failpoint::LogShortened);
         }
     }
 
@@ -360,11 +362,11 @@ impl Journal {
     }
 }
 
-impl Tail {
-    /// Writes everything that was added after the last record.
-    fn write(&mut self, file_bytes: u64) -> io::Result<()> {
+impl ActiveSegment {
+    /// Writes the buffered records.
+    fn write(&mut self, segment_bytes: u64) -> io::Result<()> {
         if self.torn {
-            // Cut off the remains durably before writing anything: otherwise, a later start could read them as a
+            // Truncate the torn tail durably first; otherwise a later start could read it as a
             // continuation of the new records.
             self.file.set_len(self.end)?;
             self.file.sync_all()?;
@@ -378,12 +380,12 @@ impl Tail {
         self.unwritten.shrink_to(FILL_BYTES);
         if self.end > self.filled {
             self.filled = self.end;
-            let room = usize::try_from(file_bytes.saturating_sub(self.end)).unwrap_or(FILL_BYTES);
+            let room = usize::try_from(segment_bytes.saturating_sub(self.end)).unwrap_or(FILL_BYTES);
             let zeros = vec![0; FILL_BYTES.min(room)];
             match self.file.write_all_at(&zeros, self.end) {
                 Ok(()) => self.filled += zeros.len() as u64,
-                // There was enough room for the records.
-                Err(error) if durable::is_full(&error) => {}
+                // The records themselves fit.
+                Err(error) if atomic_file::is_full(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -391,19 +393,19 @@ impl Tail {
     }
 }
 
-impl Singles {
-    /// The first bytes of the file `number`, with these records.
-    fn first_bytes(&self, number: u64) -> Vec<u8> {
-        let mut bytes = file_head(number).to_vec();
+impl HardState {
+    /// Encodes the header of segment `number`, followed by the hard state.
+    fn segment_prefix(&self, number: u64) -> Vec<u8> {
+        let mut bytes = segment_header(number).to_vec();
         let mut put = |kind, index, record: Option<&Vec<u8>>| {
             record
                 .into_iter()
                 .for_each(|record| push(&mut bytes, number, kind, index, record));
         };
-        put(Kind::Vote, 0, self.vote.as_ref());
-        put(Kind::Committed, 0, self.committed.as_ref());
+        put(RecordKind::Vote, 0, self.vote.as_ref());
+        put(RecordKind::Committed, 0, self.committed.as_ref());
         put(
-            Kind::Purged,
+            RecordKind::Purged,
             self.purged.as_ref().map_or(0, |(upto, _)| *upto),
             self.purged.as_ref().map(|(_, r)| r),
         );
@@ -411,13 +413,13 @@ impl Singles {
     }
 }
 
-fn read_entry(root: &Path, index: u64, extent: Extent, file: &File) -> Result<Entry, StoreError> {
-    let path = path_of(root, extent.file);
-    let mut bytes = vec![0; HEAD_BYTES + extent.length as usize];
-    file.read_exact_at(&mut bytes, extent.at - HEAD_BYTES as u64)
+fn read_entry(root: &Path, index: u64, location: RecordLocation, file: &File) -> Result<Entry, StoreError> {
+    let path = path_of(root, location.file);
+    let mut bytes = vec![0; RECORD_HEADER_BYTES + location.length as usize];
+    file.read_exact_at(&mut bytes, location.at - RECORD_HEADER_BYTES as u64)
         .map_err(StoreError::io(&path))?;
-    let (found, value) = bytes.split_at(HEAD_BYTES);
-    if head(extent.file, Kind::Entry, index, extent.length, value) != found {
+    let (found, value) = bytes.split_at(RECORD_HEADER_BYTES);
+    if head(location.file, RecordKind::Entry, index, location.length, value) != found {
         return Err(corrupt(
             &path,
             &format!("entry {index}"),
@@ -427,26 +429,26 @@ fn read_entry(root: &Path, index: u64, extent: Extent, file: &File) -> Result<En
     codec::decode(value).map_err(|e| unreadable(&path, &format!("entry {index}"), &e))
 }
 
-/// Reads the files one after the other.
+/// Replays the segments in order.
 struct Replay<'a> {
     root: &'a Path,
-    index: Index,
+    index: WalIndex,
     ids: BTreeMap<u64, LogId>,
-    singles: Singles,
+    hard_state: HardState,
 }
 
 impl<'a> Replay<'a> {
     fn of(root: &'a Path) -> Self {
         Self {
             root,
-            index: Index::default(),
+            index: WalIndex::default(),
             ids: BTreeMap::new(),
-            singles: Singles::default(),
+            hard_state: HardState::default(),
         }
     }
 
-    /// Reads the records of a file. Returns its bytes and the end of the last record. After an error, the records before
-    /// the damage count.
+    /// Replays one segment. Returns its bytes and the end of the last record. After an error, the
+    /// records before the corruption remain in the index.
     fn records(&mut self, number: u64, is_last: bool) -> Result<(Vec<u8>, usize), StoreError> {
         let path = path_of(self.root, number);
         let mut file = OpenOptions::new()
@@ -455,7 +457,7 @@ impl<'a> Replay<'a> {
             .open(&path)
             .map_err(StoreError::io(&path))?;
         let mut bytes = Vec::new();
-        // If a part of it cannot be read, the bytes before are there.
+        // After a read error, the bytes before it are still usable.
         let read = file.read_to_end(&mut bytes).map_err(StoreError::io(&path));
         self.index.files.insert(number, Arc::new(file));
         let Some(mut records) = Records::of(&bytes, number) else {
@@ -465,12 +467,12 @@ impl<'a> Replay<'a> {
                     path,
                     reason: format!("its format is {version}"),
                 },
-                None => corrupt(&path, "its first bytes", &"they are not those of this file"),
+                None => corrupt(&path, "its header", &"it does not belong to this segment"),
             });
         };
         for found in &mut records {
             match found.kind {
-                Kind::Entry => {
+                RecordKind::Entry => {
                     let what = format!("entry {}", found.index);
                     let id: LogId = codec::decode_prefix(found.value)
                         .map_err(|e| unreadable(&path, &what, &e))?;
@@ -483,22 +485,22 @@ impl<'a> Replay<'a> {
                     }
                     let length =
                         u32::try_from(found.value.len()).map_err(|e| corrupt(&path, &what, &e))?;
-                    let extent = Extent {
+                    let location = RecordLocation {
                         file: number,
                         at: found.at as u64,
                         length,
                     };
-                    self.index.entries.insert(found.index, extent);
+                    self.index.entries.insert(found.index, location);
                     self.ids.insert(found.index, id);
                 }
-                Kind::Truncated => {
+                RecordKind::Truncated => {
                     self.index.entries.split_off(&found.index);
                     self.ids.split_off(&found.index);
                 }
-                Kind::Vote => self.singles.vote = Some(found.value.to_vec()),
-                Kind::Committed => self.singles.committed = Some(found.value.to_vec()),
-                Kind::Purged => {
-                    self.singles.purged = Some((found.index, found.value.to_vec()));
+                RecordKind::Vote => self.hard_state.vote = Some(found.value.to_vec()),
+                RecordKind::Committed => self.hard_state.committed = Some(found.value.to_vec()),
+                RecordKind::Purged => {
+                    self.hard_state.purged = Some((found.index, found.value.to_vec()));
                     let behind = found.index.saturating_add(1);
                     self.index.entries = self.index.entries.split_off(&behind);
                     self.ids = self.ids.split_off(&behind);
@@ -511,33 +513,33 @@ impl<'a> Replay<'a> {
             return Err(corrupt(
                 &path,
                 &format!("byte {end}"),
-                &"what stands there is no record",
+                &"the record there is invalid",
             ));
         }
         Ok((bytes, end))
     }
 
-    /// Reads a file. The end of the last one is where the journal continues.
-    fn file(&mut self, number: u64, is_last: bool) -> Result<Tail, StoreError> {
+    /// Replays one segment and returns it as the tail of the log.
+    fn file(&mut self, number: u64, is_last: bool) -> Result<ActiveSegment, StoreError> {
         let (bytes, end) = self.records(number, is_last)?;
         let path = path_of(self.root, number);
         let file = self.index.files[&number].clone();
         let length = bytes.len() as u64;
         let torn = bytes[end..].iter().any(|byte| *byte != 0);
         if torn {
-            tracing::info!(path = %path.display(), byte = end, "the last write to the log was cut short");
+            tracing::info!(path = %path.display(), byte = end, "the last write to the log was torn");
         }
         if is_last {
-            // A process that was killed may have written this without syncing it, or the sync has failed. Then the data
-            // is only in the kernel's cache, and the kernel takes it for written. So it is written again, because from
-            // here on it counts as flushed.
+            // A killed process may have written this without syncing, or its sync failed. After a
+            // failed sync the kernel marks the pages clean, so rewrite them before treating them as
+            // flushed.
             file.write_all_at(&bytes[..end], 0)
                 .and_then(|()| file.sync_data())
                 .map_err(StoreError::io(&path))?;
         } else {
             self.index.sealed_bytes.insert(number, length);
         }
-        Ok(Tail {
+        Ok(ActiveSegment {
             number,
             file,
             end: end as u64,
@@ -545,25 +547,25 @@ impl<'a> Replay<'a> {
             torn,
             unwritten: Vec::new(),
             has_entries: false,
-            singles: self.singles.clone(),
+            hard_state: self.hard_state.clone(),
             // A crash may have happened between a purge and the removal of files.
             purged: true,
         })
     }
 
-    fn contents(&self) -> Result<Contents, StoreError> {
+    fn contents(&self) -> Result<WalContents, StoreError> {
         let root = self.root;
-        let singles = &self.singles;
-        let purged = singles.purged.as_ref().map(|(_, record)| record);
+        let hard_state = &self.hard_state;
+        let purged = hard_state.purged.as_ref().map(|(_, record)| record);
         let sizes = self
             .index
             .entries
             .iter()
-            .map(|(index, extent)| (self.ids[index], extent.length));
-        Ok(Contents {
-            vote: decoded(root, "the vote", singles.vote.as_ref())?,
-            committed: decoded(root, "the committed position", singles.committed.as_ref())?,
-            purged: decoded(root, "the purged position", purged)?,
+            .map(|(index, location)| (self.ids[index], location.length));
+        Ok(WalContents {
+            vote: decoded(root, "the vote", hard_state.vote.as_ref())?,
+            committed: decoded(root, "the committed log id", hard_state.committed.as_ref())?,
+            purged: decoded(root, "the purged log id", purged)?,
             entries: sizes.collect(),
         })
     }
@@ -587,7 +589,7 @@ fn corrupt(path: &Path, record: &str, reason: &dyn ToString) -> StoreError {
     }
 }
 
-/// The error for a record that arrived as it was written, because the checksum around it is right.
+/// Classifies a decoding error for a record whose outer checksum is valid.
 fn unreadable(path: &Path, record: &str, error: &CodecError) -> StoreError {
     match error {
         CodecError::Format(_) | CodecError::Parse(_) => StoreError::Version {
@@ -602,33 +604,33 @@ fn path_of(root: &Path, number: u64) -> PathBuf {
     root.join(format!("{PREFIX}{number:010}"))
 }
 
-/// Renames the files of a log from which not everything could be read, so that they are kept for inspection.
-pub(crate) fn set_aside(root: &Path) -> Result<(), StoreError> {
-    for number in numbers(root)? {
+/// Quarantines the segments of a partly unreadable log for inspection.
+pub(crate) fn quarantine(root: &Path) -> Result<(), StoreError> {
+    for number in segment_numbers(root)? {
         let path = path_of(root, number);
-        durable::rename(&path, &path.with_extension("damaged")).map_err(StoreError::io(&path))?;
+        atomic_file::rename(&path, &path.with_extension("damaged")).map_err(StoreError::io(&path))?;
     }
     Ok(())
 }
 
-/// Removes a log that is not needed any more, because a snapshot has everything in it.
+/// Deletes a log that a snapshot fully covers.
 pub(crate) fn remove(root: &Path) -> Result<(), StoreError> {
     if !root.try_exists().map_err(StoreError::io(root))? {
         return Ok(());
     }
-    // Not the directory, which may be a mount point.
-    let paths = numbers(root)?
+    // Keep the directory, which may be a mount point.
+    let paths = segment_numbers(root)?
         .into_iter()
         .map(|number| path_of(root, number));
-    for path in paths.chain([root.join(mark::NAME)]) {
-        durable::remove_file(&path).map_err(StoreError::io(&path))?;
+    for path in paths.chain([root.join(watermark::NAME)]) {
+        atomic_file::remove_file(&path).map_err(StoreError::io(&path))?;
     }
-    durable::sync_dir(root).map_err(StoreError::io(root))
+    atomic_file::sync_dir(root).map_err(StoreError::io(root))
 }
 
-/// Numbers of the files in `root`, sorted. Removes a file that was not complete at a crash.
-fn numbers(root: &Path) -> Result<Vec<u64>, StoreError> {
-    let mut numbers = Vec::new();
+/// Returns the sorted segment numbers in `root`, and deletes temporary files left by a crash.
+fn segment_numbers(root: &Path) -> Result<Vec<u64>, StoreError> {
+    let mut segment_numbers = Vec::new();
     for entry in fs::read_dir(root).map_err(StoreError::io(root))? {
         let entry = entry.map_err(StoreError::io(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -641,11 +643,11 @@ fn numbers(root: &Path) -> Result<Vec<u64>, StoreError> {
         if number.ends_with(".tmp") {
             fs::remove_file(entry.path()).map_err(StoreError::io(entry.path()))?;
         } else if let Ok(number) = number.parse() {
-            numbers.push(number);
+            segment_numbers.push(number);
         }
     }
-    numbers.sort_unstable();
-    Ok(numbers)
+    segment_numbers.sort_unstable();
+    Ok(segment_numbers)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! openraft's log on top of the journal, with the tail of the log decoded in memory.
+//! openraft's log storage on top of the WAL, with a cache of recent decoded entries.
 //!
-//! Entries are read back when they are applied and when they are sent to followers. If they are in the tail, this costs
-//! only a reference count. The tail holds all entries that are not flushed yet, and flushed ones up to
-//! [`TAIL_BYTES_MAX`]. Positions and sizes of all entries are in memory too, which is possible because a purged log is
-//! short.
+//! Entries are read back to be applied and replicated; for cached entries that costs only a
+//! refcount. The cache holds all unflushed entries, and flushed ones up to [`TAIL_BYTES_MAX`]. The
+//! ids and sizes of all entries are also in memory, which is affordable because the log is purged
+//! regularly.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::crash::{self, Point};
+use dfs_common::failpoint::{self, Failpoint};
 use openraft::{
     LogState, OptionalSend, RaftLogReader, StorageIOError,
     storage::{LogFlushed, RaftLogStorage},
@@ -25,35 +25,35 @@ use tokio::sync::oneshot;
 
 use super::{
     StoreError, codec,
-    journal::{self, Journal},
-    mark::{Mark, Reach},
-    writer::{Done, Progress, Request, Writer},
+    journal::{self, Wal},
+    watermark::{WatermarkFile, DurableWatermark},
+    writer::{Done, WriterProgress, WriteRequest, WalWriter},
 };
 use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 
-/// Most encoded bytes of the entries that are kept decoded in memory.
+/// Maximum encoded size of the cached entries.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
-/// Most entries that are kept decoded in memory.
+/// Maximum number of cached entries.
 const TAIL_ENTRIES_MAX: usize = 4096;
-/// Most encoded bytes of the entries in one message to a follower, unless a single entry is larger.
+/// Maximum encoded size of the entries in one append request, unless a single entry is larger.
 const MESSAGE_BYTES_MAX: u64 = 2 << 20;
 
 /// The log. Clones share one log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    shared: Arc<Shared>,
+    shared: Arc<LogStoreInner>,
 }
 
-struct Shared {
-    disk: Arc<Journal>,
-    progress: Arc<Progress>,
-    view: Mutex<View>,
-    writer: Writer,
+struct LogStoreInner {
+    wal: Arc<Wal>,
+    progress: Arc<WriterProgress>,
+    view: Mutex<LogView>,
+    writer: WalWriter,
 }
 
-/// The log as openraft sees it. Appended entries are here immediately, and on disk a little later.
+/// The log as openraft sees it. Appended entries appear here before they are flushed.
 #[derive(Default)]
-struct View {
+struct LogView {
     vote: Option<Vote>,
     committed: Option<LogId>,
     /// Whether `committed` changed since it was last handed to the writer.
@@ -71,7 +71,8 @@ struct View {
 /// An entry in the sequence of all encoded entries.
 struct EntrySpan {
     id: LogId,
-    /// Where it begins and ends, in bytes. Only differences count, so nothing changes when earlier entries are purged.
+    /// Start and end offset in bytes. Only differences matter, so purging earlier entries changes
+    /// nothing.
     start: u64,
     end: u64,
 }
@@ -79,20 +80,20 @@ struct EntrySpan {
 impl LogStore {
     /// Opens the log in `root`. Blocks on the disk.
     pub(crate) fn open(root: &Path) -> Result<Self, StoreError> {
-        Self::open_with(root, journal::FILE_BYTES)
+        Self::open_with(root, journal::SEGMENT_BYTES)
     }
 
-    /// Like [`LogStore::open`], but with files of about `file_bytes`.
-    pub(crate) fn open_with(root: &Path, file_bytes: u64) -> Result<Self, StoreError> {
-        let (disk, contents) = Journal::open(root, file_bytes)?;
+    /// Like [`LogStore::open`], but with the given segment size.
+    pub(crate) fn open_with(root: &Path, segment_bytes: u64) -> Result<Self, StoreError> {
+        let (disk, contents) = Wal::open(root, segment_bytes)?;
         let disk = Arc::new(disk);
-        let mark = Mark::open(root)?;
+        let watermark = WatermarkFile::open(root)?;
         let purged_next = contents.purged.map_or(0, |id| id.index + 1);
-        let mut view = View {
+        let mut view = LogView {
             vote: contents.vote,
             committed: contents.committed,
             purged: contents.purged,
-            ..View::default()
+            ..LogView::default()
         };
         view.last = view.purged;
         for (id, size) in contents
@@ -117,21 +118,21 @@ impl LogStore {
             view.place(id, size);
         }
         view.tail_from = view.last.map_or(0, |id| id.index + 1);
-        mark.check(
-            Reach {
+        watermark.check(
+            DurableWatermark {
                 next: view.tail_from,
                 vote: view.vote,
             },
             disk.path(),
         )?;
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(WriterProgress::default());
         progress
             .flushed_next
             .store(view.tail_from, Ordering::Relaxed);
-        let writer = Writer::start(disk.clone(), mark, progress.clone())?;
+        let writer = WalWriter::start(disk.clone(), watermark, progress.clone())?;
         Ok(Self {
-            shared: Arc::new(Shared {
-                disk,
+            shared: Arc::new(LogStoreInner {
+                wal: disk,
                 progress,
                 view: Mutex::new(view),
                 writer,
@@ -165,33 +166,33 @@ impl LogStore {
         self.view().bytes_from(index.saturating_add(1))
     }
 
-    /// Bytes on disk, at most some seconds old.
+    /// Size on disk in bytes, updated every few seconds.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.shared.progress.size_bytes.load(Ordering::Relaxed)
     }
 
-    /// How long the disk has owed an answer to a write.
-    pub(crate) fn silence(&self) -> Duration {
-        self.shared.progress.silence()
+    /// How long the oldest pending write has been waiting for the disk.
+    pub(crate) fn stall_time(&self) -> Duration {
+        self.shared.progress.stall_time()
     }
 
-    /// To be called when this process was paused: the disk is not to blame for that time.
-    pub(crate) fn excuse_silence(&self) {
-        self.shared.progress.excuse_silence();
+    /// Restarts the stall timer after this process was paused, which is not the disk's fault.
+    pub(crate) fn reset_stall_timer(&self) {
+        self.shared.progress.reset_stall_timer();
     }
 
     /// Writes what is queued, flushes, and stops the writer.
     pub(crate) async fn close(&self) -> io::Result<()> {
         let committed = self.committed_record()?;
-        self.request(|done| Request::Close { committed, done })
+        self.request(|done| WriteRequest::Close { committed, done })
             .await
     }
 
-    fn view(&self) -> MutexGuard<'_, View> {
+    fn view(&self) -> MutexGuard<'_, LogView> {
         self.shared.view.lock()
     }
 
-    /// The committed position, if it is newer than what was written.
+    /// Encodes the committed log id if it changed since it was last written.
     fn committed_record(&self) -> io::Result<Option<Vec<u8>>> {
         let mut view = self.view();
         if !std::mem::take(&mut view.committed_dirty) {
@@ -202,7 +203,7 @@ impl LogStore {
             .transpose()
     }
 
-    async fn request(&self, make: impl FnOnce(Done) -> Request) -> io::Result<()> {
+    async fn request(&self, make: impl FnOnce(Done) -> WriteRequest) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
         self.shared.writer.send(make(done))?;
         answer
@@ -226,8 +227,8 @@ impl LogStore {
         if from >= old_to {
             return Ok(recent);
         }
-        let disk = self.shared.disk.clone();
-        let old = dfs_proto::machine::spawn_blocking(move || disk.read(from, old_to))
+        let disk = self.shared.wal.clone();
+        let old = dfs_proto::sim_hooks::spawn_blocking(move || disk.read(from, old_to))
             .await
             .map_err(io::Error::other)??;
         // Purged entries may still be on disk.
@@ -241,7 +242,7 @@ impl LogStore {
     }
 }
 
-impl View {
+impl LogView {
     fn push(&mut self, entry: Entry, size: u32) {
         let id = entry.log_id;
         self.last = self.last.max(Some(id));
@@ -275,8 +276,8 @@ impl View {
         start.zip(end).map_or(0, |(start, end)| end - start)
     }
 
-    /// Removes the oldest entries from the tail while it is too large. Only flushed entries are removed, because only
-    /// those can be read back.
+    /// Evicts the oldest entries while the cache is too large. Unflushed entries stay, because they
+    /// cannot be read from disk yet.
     fn trim(&mut self, flushed_next: u64) {
         while self.bytes_from(self.tail_from) > TAIL_BYTES_MAX || self.tail.len() > TAIL_ENTRIES_MAX
         {
@@ -371,7 +372,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let save = async {
             let bytes = codec::encode(vote).map_err(io::Error::other)?;
             let committed = self.committed_record()?;
-            self.request(|done| Request::Vote {
+            self.request(|done| WriteRequest::Vote {
                 vote: *vote,
                 bytes,
                 committed,
@@ -380,7 +381,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .await
         };
         save.await.map_err(|e| StorageIOError::write_vote(&e))?;
-        crash::point(Point::VoteSaved);
+        failpoint::hit(Failpoint::VoteSaved);
         self.view().vote = Some(*vote);
         Ok(())
     }
@@ -428,7 +429,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             view.trim(self.shared.progress.flushed_next.load(Ordering::Acquire));
             drop(view);
             let committed = self.committed_record()?;
-            self.shared.writer.send(Request::Append {
+            self.shared.writer.send(WriteRequest::Append {
                 records,
                 committed,
                 callback,
@@ -440,7 +441,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.view().truncate(log_id.index);
         let truncated = self
-            .request(|done| Request::Truncate {
+            .request(|done| WriteRequest::Truncate {
                 since: log_id.index,
                 done,
             })
@@ -453,8 +454,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        // If the log has another entry at this position, the snapshot was received from another node, and a crash may
-        // have interrupted its installation. The entries after that other entry were never committed.
+        // A different entry at this index means that the snapshot came from another node and a
+        // crash may have interrupted its installation. That entry and its successors were never
+        // committed.
         let is_other = self
             .view()
             .entries
@@ -466,7 +468,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.view().purge(log_id);
         let purge = async {
             let bytes = codec::encode(&log_id).map_err(io::Error::other)?;
-            self.request(|done| Request::Purge {
+            self.request(|done| WriteRequest::Purge {
                 upto: log_id.index,
                 bytes,
                 done,
@@ -474,7 +476,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .await
         };
         purge.await.map_err(|e| StorageIOError::write_logs(&e))?;
-        crash::point(Point::LogPurged);
+        failpoint::hit(Failpoint::LogPurged);
         Ok(())
     }
 }
@@ -505,9 +507,9 @@ mod tests {
             #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
             #[test]
-            fn the_bytes_after_any_entry_are_the_sum_of_their_sizes(steps in prop::collection::vec(step(), 1..100)) {
+            fn bytes_from_is_sum_of_entry_sizes(steps in prop::collection::vec(step(), 1..100)) {
                 let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
-                let mut view = View::default();
+                let mut view = LogView::default();
     let mut sizes = Vec::new();
     let mut first = 0;
                 for step in steps {

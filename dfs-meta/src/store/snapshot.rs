@@ -1,13 +1,14 @@
-//! Snapshots as files. They are written without stopping the state machine, and are either complete or not there at
-//! all.
+//! Snapshot files. They are written atomically, without stopping the state machine.
 //!
 //! ```text
-//! "DFSSNAP1"  length of head (u32)  head (postcard)  state  |  length of all before (u64)  CRC32C of all before (u32)
+//! "DFSSNAP1" │ header length (u32) │ header (postcard) │ state │ length so far (u64) │ CRC32C (u32)
 //! ```
-//! Numbers are little-endian. The last two are the same in all versions, so that damage can be told from an unknown
-//! version. A file is written under a temporary name, fsynced, renamed, and its directory fsynced. The whole file is
-//! verified before any of it is used. The newest [`SNAPSHOTS_KEPT`] are kept: if the newest is damaged, the one before
-//! is used, as long as the log still reaches back to it.
+//!
+//! Integers are little-endian. The trailer is the same in all versions, so corruption can be
+//! distinguished from an unknown version. A file is written under a temporary name, fsynced and
+//! renamed, and then its directory is fsynced. The whole file is verified before use. The newest
+//! [`SNAPSHOTS_KEPT`] are retained: if the newest is corrupt, the previous one is used, provided
+//! the log still reaches back to it.
 
 use std::{
     cmp::Reverse,
@@ -19,9 +20,9 @@ use std::{
 };
 
 use dfs_common::{
-    backup::{Checked, TRAILER_BYTES},
-    crash::{self, Point},
-    durable,
+    backup::{ChecksumWriter, TRAILER_BYTES},
+    failpoint::{self, Failpoint},
+    atomic_file,
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,34 +33,34 @@ use crate::{
 };
 
 const MAGIC: &[u8; 8] = b"DFSSNAP1";
-/// Longest head in bytes.
-const HEAD_BYTES_MAX: u32 = 1 << 20;
+/// Maximum header size in bytes.
+const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// Number of snapshots that are kept.
 const SNAPSHOTS_KEPT: usize = 2;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Free space that a snapshot must leave for the log.
-const LOG_ROOM_BYTES: u64 = 1 << 20;
+const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
-/// The head of a snapshot.
+/// The header of a snapshot file.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
-pub(crate) struct Head {
-    /// What it covers.
+pub(crate) struct SnapshotHeader {
+    /// Last log id and membership.
     pub(crate) meta: SnapshotMeta,
-    /// Time of the last batch in it, nanoseconds since the Unix epoch.
+    /// Timestamp of the last batch, in nanoseconds since the Unix epoch.
     pub(crate) now_ns: i64,
 }
 
 /// An open snapshot file. It stays readable when a newer snapshot replaces it.
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
-    /// The open file, or why it cannot be opened. Reading it then fails with this error.
+    /// The open file, or the open error, which every read then returns.
     file: io::Result<File>,
     path: PathBuf,
     length: u64,
     /// Whether the file is removed when this is dropped. Not set once the snapshot is installed.
     temporary: bool,
-    /// Its contents, from [`SnapshotFile::read`] until they are taken.
-    contents: Option<Box<(Head, State)>>,
+    /// The decoded contents, between [`SnapshotFile::read`] and [`SnapshotFile::take`].
+    contents: Option<Box<(SnapshotHeader, State)>>,
 }
 
 impl SnapshotFile {
@@ -81,16 +82,16 @@ impl SnapshotFile {
             .map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
-    fn load(&self) -> Result<(Head, State), StoreError> {
+    fn load(&self) -> Result<(SnapshotHeader, State), StoreError> {
         load(&self.path, self.file().map_err(StoreError::io(&self.path))?)
     }
 
-    /// Its size in bytes.
+    /// File size in bytes.
     pub(crate) fn length(&self) -> u64 {
         self.length
     }
 
-    /// Reads up to `max` bytes from `offset`; nothing at the end.
+    /// Reads up to `max` bytes at `offset`; returns no bytes at the end of the file.
     pub(crate) fn read_at(&self, offset: u64, max: usize) -> io::Result<Vec<u8>> {
         let file = self.file()?;
         let left = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -99,20 +100,20 @@ impl SnapshotFile {
         Ok(bytes)
     }
 
-    /// Checks the whole file and reads its head.
-    pub(crate) fn head(&self) -> Result<Head, StoreError> {
+    /// Verifies the whole file and returns its header.
+    pub(crate) fn head(&self) -> Result<SnapshotHeader, StoreError> {
         open_checked(&self.path, self.file().map_err(StoreError::io(&self.path))?)
             .map(|(head, _)| head)
     }
 
-    /// Checks the whole file and reads it, so that [`SnapshotFile::take`] cannot fail.
-    pub(crate) fn read(&mut self) -> Result<&Head, StoreError> {
+    /// Verifies and decodes the whole file, so that [`SnapshotFile::take`] cannot fail.
+    pub(crate) fn read(&mut self) -> Result<&SnapshotHeader, StoreError> {
         let contents = Box::new(self.load()?);
         Ok(&self.contents.insert(contents).0)
     }
 
-    /// Its contents. Checks and reads the file, unless that was done before.
-    pub(crate) fn take(&mut self) -> Result<(Head, State), StoreError> {
+    /// Returns the contents, verifying and decoding the file if necessary.
+    pub(crate) fn take(&mut self) -> Result<(SnapshotHeader, State), StoreError> {
         self.contents
             .take()
             .map_or_else(|| self.load(), |contents| Ok(*contents))
@@ -133,7 +134,7 @@ impl Drop for SnapshotFile {
 pub(crate) struct SnapshotDir {
     path: PathBuf,
     temporaries: AtomicU64,
-    /// Whether the newest snapshot could not be read. Older ones are then still needed.
+    /// Whether the newest snapshot is unreadable, so that older ones must be retained.
     is_newest_bad: AtomicBool,
 }
 
@@ -142,7 +143,7 @@ impl SnapshotDir {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         let mut temporaries = 0_u64;
         let mut prepare = || {
-            durable::create_dir_all(path)?;
+            atomic_file::create_dir_all(path)?;
             for entry in fs::read_dir(path)? {
                 let entry = entry?.path();
                 if entry
@@ -150,7 +151,7 @@ impl SnapshotDir {
                     .is_some_and(|extension| extension == "tmp")
                     && !remove(&entry)
                 {
-                    // New files must not get its name.
+                    // Do not reuse the name of a file that cannot be deleted.
                     let name = entry
                         .file_stem()
                         .and_then(|name| name.to_str()?.strip_prefix("snapshot-"));
@@ -159,9 +160,9 @@ impl SnapshotDir {
                         temporaries.max(number.map_or(0, |number| number.saturating_add(1)));
                 }
             }
-            // A process that was killed may have renamed a file without syncing the directory. The log is purged based
-            // on what is found here, so the names must be durable.
-            durable::sync_dir(path)
+            // A killed process may have renamed a file without syncing the directory. The log is
+            // purged based on these names, so they must be durable.
+            atomic_file::sync_dir(path)
         };
         prepare().map_err(StoreError::io(path))?;
         Ok(Self {
@@ -176,21 +177,21 @@ impl SnapshotDir {
         Ok(self.list()?.is_empty())
     }
 
-    /// The newest valid snapshot. Damaged ones are reported, and kept under another name for inspection. A file that
-    /// cannot be read is passed over, and stays where it is: it may be readable next time.
-    pub(crate) fn newest(&self) -> Result<Option<(Head, State)>, StoreError> {
+    /// Loads the newest valid snapshot. Corrupt files are logged and quarantined. Files that fail
+    /// with an I/O error are skipped but left in place, because the error may be transient.
+    pub(crate) fn newest(&self) -> Result<Option<(SnapshotHeader, State)>, StoreError> {
         for path in self.list()? {
             let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path));
             match file.and_then(|mut file| file.take()) {
                 Ok(found) => return Ok(Some(found)),
                 Err(error @ StoreError::Io { .. }) => {
                     tracing::error!(%error, "trying the previous snapshot");
-                    self.distrust_newest();
+                    self.mark_newest_unreadable();
                 }
                 Err(error @ StoreError::Snapshot { .. }) => {
                     tracing::warn!(%error, "trying the previous snapshot; the damaged one is kept as .damaged");
                     let aside = path.with_extension("damaged");
-                    durable::rename(&path, &aside).map_err(StoreError::io(&path))?;
+                    atomic_file::rename(&path, &aside).map_err(StoreError::io(&path))?;
                 }
                 Err(error) => return Err(error),
             }
@@ -198,29 +199,29 @@ impl SnapshotDir {
         Ok(None)
     }
 
-    /// Renames the snapshots that cover the entry `index`, so that they are kept for inspection but never loaded again.
-    pub(crate) fn set_aside_from(&self, index: u64) -> Result<(), StoreError> {
+    /// Quarantines the snapshots that cover the entry `index`, so that they are never loaded again.
+    pub(crate) fn quarantine_from(&self, index: u64) -> Result<(), StoreError> {
         for path in self.list()? {
             let last = path.file_name().and_then(|name| parse_name(name.to_str()?));
             if last.is_some_and(|(last, _)| last >= index) {
-                durable::rename(&path, &path.with_extension("damaged"))
+                atomic_file::rename(&path, &path.with_extension("damaged"))
                     .map_err(StoreError::io(&path))?;
             }
         }
         Ok(())
     }
 
-    /// To be called when the newest snapshot could not be read.
-    pub(crate) fn distrust_newest(&self) {
+    /// Records that the newest snapshot is unreadable.
+    pub(crate) fn mark_newest_unreadable(&self) {
         self.is_newest_bad.store(true, Ordering::Release);
     }
 
-    /// Free bytes on its disk.
+    /// Free bytes in the file system.
     pub(crate) fn free_bytes(&self) -> io::Result<u64> {
-        durable::free_bytes(&self.path)
+        atomic_file::free_bytes(&self.path)
     }
 
-    /// Size of the newest snapshot that can be examined, 0 if there is none.
+    /// Size of the newest snapshot that `stat` succeeds on; 0 if there is none.
     pub(crate) fn newest_bytes(&self) -> Result<u64, StoreError> {
         Ok(self
             .list()?
@@ -229,8 +230,8 @@ impl SnapshotDir {
             .map_or(0, |found| found.len()))
     }
 
-    /// Opens the snapshot that `meta` describes. If that fails, reading what is returned fails, so that its users need
-    /// not tell a file that cannot be opened from one that cannot be read.
+    /// Opens the snapshot that `meta` describes. An open error is deferred to the first read, so
+    /// callers handle both failures alike.
     pub(crate) fn get(&self, meta: &SnapshotMeta) -> SnapshotFile {
         let path = self.path_of(meta.last_log_id);
         let broken = |error| SnapshotFile {
@@ -243,14 +244,14 @@ impl SnapshotDir {
         SnapshotFile::open(path.clone(), false).unwrap_or_else(broken)
     }
 
-    /// Writes a snapshot durably. If there is no room for it, older ones are removed first. Returns `None` if there is
-    /// still no room: the remaining space is needed for the log, which must not fail.
+    /// Writes a snapshot durably, deleting older ones first if space is short. Returns `None` if
+    /// there is still too little space: the rest is reserved for the log.
     pub(crate) fn write(
         &self,
-        head: &Head,
+        head: &SnapshotHeader,
         state: &State,
     ) -> Result<Option<SnapshotFile>, StoreError> {
-        if !self.make_room()? {
+        if !self.reclaim_space()? {
             return Ok(None);
         }
         self.write_by(&head.meta, |tmp| write(tmp, head, state))
@@ -264,28 +265,29 @@ impl SnapshotDir {
     ) -> Result<Option<SnapshotFile>, StoreError> {
         let tmp = self.temporary_path();
         let written = write(&tmp);
-        let is_full = written.as_ref().is_err_and(durable::is_full);
+        let is_full = written.as_ref().is_err_and(atomic_file::is_full);
         let result = written.map_err(StoreError::io(&tmp)).and_then(|()| {
-            crash::point(Point::SnapshotWritten);
-            self.publish(&tmp, meta)
+            failpoint::hit(Failpoint::SnapshotWritten);
+            self.commit(&tmp, meta)
         });
         if result.is_err() {
             drop(fs::remove_file(&tmp));
         }
         if is_full {
-            // For the next attempt.
+            // Free space for the next attempt.
             self.remove_older()?;
             return Ok(None);
         }
         result.map(Some)
     }
 
-    /// Whether there is room for another snapshot, if need be without the older ones, which are then removed.
-    fn make_room(&self) -> Result<bool, StoreError> {
-        Ok(self.has_room()? || self.remove_older()? && self.has_room()?)
+    /// Returns whether there is space for another snapshot, deleting older ones if necessary.
+    fn reclaim_space(&self) -> Result<bool, StoreError> {
+        Ok(self.has_space()? || self.remove_older()? && self.has_space()?)
     }
 
-    /// Removes all snapshots except the newest, unless they are needed. Returns whether there were any.
+    /// Deletes all snapshots except the newest, unless that one is unreadable. Returns whether any
+    /// was deleted.
     fn remove_older(&self) -> Result<bool, StoreError> {
         if self.is_newest_bad.load(Ordering::Acquire) {
             return Ok(false);
@@ -298,32 +300,33 @@ impl SnapshotDir {
         Ok(removed)
     }
 
-    /// Whether there is room for a snapshot that is a quarter larger than the last one. Quotas may be unknown here.
-    fn has_room(&self) -> Result<bool, StoreError> {
-        // The newest may be the one that cannot be read, which was reported when it was to be loaded.
+    /// Whether there is space for a snapshot a quarter larger than the last one. Quotas may not be
+    /// visible here.
+    fn has_space(&self) -> Result<bool, StoreError> {
+        // The newest may be unreadable; that was already logged when loading it.
         let last = self.newest_bytes()?;
         let free = self.free_bytes().map_err(StoreError::io(&self.path))?;
-        Ok(free >= last + last / 4 + LOG_ROOM_BYTES)
+        Ok(free >= last + last / 4 + LOG_RESERVE_BYTES)
     }
 
-    /// Creates a file for a snapshot that is received from another node. If there is no room for it, older ones are
-    /// removed.
-    pub(crate) fn receive(&self) -> Result<Incoming, StoreError> {
-        // It may fit even if there seems to be no room: its size is not known yet.
-        self.make_room()?;
+    /// Creates a temporary file for an incoming snapshot, deleting older snapshots if space is
+    /// short.
+    pub(crate) fn receive(&self) -> Result<IncomingSnapshot, StoreError> {
+        // The size is not known yet, so try even if space seems short.
+        self.reclaim_space()?;
         let path = self.temporary_path();
         let file = File::create(&path).map_err(StoreError::io(&path))?;
-        Ok(Incoming {
+        Ok(IncomingSnapshot {
             file,
             path: Some(path),
             length: 0,
         })
     }
 
-    /// Appends bytes to a snapshot that is being received. If it is larger than expected, older ones make room for it.
-    pub(crate) fn append(&self, incoming: &mut Incoming, bytes: &[u8]) -> io::Result<()> {
+    /// Appends bytes to an incoming snapshot, deleting older snapshots if the disk is full.
+    pub(crate) fn append(&self, incoming: &mut IncomingSnapshot, bytes: &[u8]) -> io::Result<()> {
         match incoming.push(bytes) {
-            Err(error) if durable::is_full(&error) && self.remove_older()? => incoming.push(bytes),
+            Err(error) if atomic_file::is_full(&error) && self.remove_older()? => incoming.push(bytes),
             pushed => pushed,
         }
     }
@@ -350,7 +353,7 @@ impl SnapshotDir {
         }
         if received.temporary && received.path.parent() == Some(&self.path) {
             received.temporary = false;
-            return self.publish(&received.path, meta);
+            return self.commit(&received.path, meta);
         }
         let tmp = self.temporary_path();
         let copy = || {
@@ -358,16 +361,16 @@ impl SnapshotDir {
             File::open(&tmp)?.sync_all()
         };
         copy().map_err(StoreError::io(&tmp))?;
-        self.publish(&tmp, meta)
+        self.commit(&tmp, meta)
     }
 
-    fn publish(&self, tmp: &Path, meta: &SnapshotMeta) -> Result<SnapshotFile, StoreError> {
+    fn commit(&self, tmp: &Path, meta: &SnapshotMeta) -> Result<SnapshotFile, StoreError> {
         let path = self.path_of(meta.last_log_id);
-        durable::rename_past(Point::SnapshotNamed, tmp, &path).map_err(StoreError::io(&path))?;
-        crash::point(Point::SnapshotRenamed);
+        atomic_file::rename_with_failpoint(Failpoint::SnapshotRenamed, tmp, &path).map_err(StoreError::io(&path))?;
+        failpoint::hit(Failpoint::SnapshotDurable);
         let file = SnapshotFile::open(path.clone(), false).map_err(StoreError::io(&path))?;
         let all = self.list()?;
-        // One that could not be read may be newer than this one.
+        // The unreadable snapshot may be newer than this one.
         if all.first() == Some(&path) {
             self.is_newest_bad.store(false, Ordering::Release);
         }
@@ -401,9 +404,9 @@ impl SnapshotDir {
     }
 }
 
-/// Removes an old snapshot. Returns whether that succeeded: a node must not stop because of a file that it does not need.
+/// Deletes an old snapshot and returns whether that succeeded. A failure is not fatal.
 fn remove(old: &Path) -> bool {
-    let removed = durable::remove_file(old);
+    let removed = atomic_file::remove_file(old);
     if let Err(error) = &removed {
         tracing::error!(path = %old.display(), %error, "cannot delete an old snapshot; check the disk");
     }
@@ -417,14 +420,14 @@ fn parse_name(name: &str) -> Option<(u64, u64)> {
 
 /// A snapshot that is being received.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSnapshot {
     file: File,
     path: Option<PathBuf>,
     /// Number of bytes received.
     length: u64,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// Appends bytes. After a failure, the same bytes can be appended again.
     fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.length)?;
@@ -443,7 +446,7 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingSnapshot {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
             drop(fs::remove_file(path));
@@ -451,8 +454,8 @@ impl Drop for Incoming {
     }
 }
 
-fn write(path: &Path, head: &Head, state: &State) -> io::Result<()> {
-    let mut file = Checked::new(BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?));
+fn write(path: &Path, head: &SnapshotHeader, state: &State) -> io::Result<()> {
+    let mut file = ChecksumWriter::new(BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?));
     let head = postcard::to_allocvec(head).map_err(io::Error::other)?;
     let head_bytes = u32::try_from(head.len()).map_err(io::Error::other)?;
     file.write_all(MAGIC)?;
@@ -465,9 +468,9 @@ fn write(path: &Path, head: &Head, state: &State) -> io::Result<()> {
         .sync_all()
 }
 
-fn load(path: &Path, file: &File) -> Result<(Head, State), StoreError> {
+fn load(path: &Path, file: &File) -> Result<(SnapshotHeader, State), StoreError> {
     let (head, mut body) = open_checked(path, file)?;
-    // The checksum was right, so the file is as it was written.
+    // The checksum is valid, so a decoding error means another version.
     let state = State::read_snapshot(&mut body).map_err(|error| match error {
         SnapshotError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             StoreError::io(path)(error)
@@ -480,11 +483,11 @@ fn load(path: &Path, file: &File) -> Result<(Head, State), StoreError> {
     Ok((head, state))
 }
 
-/// Checks the whole file. Returns its head, and a reader for the state after it.
+/// Verifies the whole file. Returns its header and a reader for the state.
 fn open_checked<'f>(
     path: &Path,
     file: &'f File,
-) -> Result<(Head, impl Read + use<'f>), StoreError> {
+) -> Result<(SnapshotHeader, impl Read + use<'f>), StoreError> {
     let damaged = |reason: String| StoreError::Snapshot {
         path: path.to_owned(),
         reason,
@@ -497,8 +500,8 @@ fn open_checked<'f>(
         .seek(SeekFrom::Start(0))
         .map_err(StoreError::io(path))?;
     let mut body = BufReader::with_capacity(BUFFER_BYTES, rewound.take(length));
-    // As in `load`: unless the disk fails now, an unknown head was written by another version.
-    let head = read_head(&mut body).map_err(|error| match error.raw_os_error() {
+    // As in `load`: anything but an I/O error means another version.
+    let head = read_header(&mut body).map_err(|error| match error.raw_os_error() {
         Some(_) => StoreError::io(path)(error),
         None => StoreError::Version {
             path: path.to_owned(),
@@ -508,26 +511,27 @@ fn open_checked<'f>(
     Ok((head, body))
 }
 
-fn read_head(body: &mut impl Read) -> io::Result<Head> {
+fn read_header(body: &mut impl Read) -> io::Result<SnapshotHeader> {
     let mut magic = [0; MAGIC.len()];
     body.read_exact(&mut magic)?;
     if &magic != MAGIC {
         return Err(io::Error::other(
-            "it does not start like a snapshot of a version known here",
+            "its magic number is unknown",
         ));
     }
     let mut length = [0; 4];
     body.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
-    if length > HEAD_BYTES_MAX {
-        return Err(io::Error::other("its description is too long"));
+    if length > HEADER_BYTES_MAX {
+        return Err(io::Error::other("its header is too long"));
     }
     let mut bytes = vec![0; length as usize];
     body.read_exact(&mut bytes)?;
     decode_whole(&bytes).map_err(io::Error::other)
 }
 
-/// Checks length and checksum. Returns the length without the trailer, or what is wrong.
+/// Verifies the length and checksum. Returns the length without the trailer, or the kind of
+/// corruption.
 fn verify(mut file: &File) -> io::Result<Result<u64, String>> {
     let total = file.metadata()?.len();
     let Some(length) = total
@@ -537,7 +541,7 @@ fn verify(mut file: &File) -> io::Result<Result<u64, String>> {
         return Ok(Err("it is too short".into()));
     };
     file.seek(SeekFrom::Start(0))?;
-    let mut checked = Checked::new(io::sink());
+    let mut checked = ChecksumWriter::new(io::sink());
     let mut body = BufReader::with_capacity(BUFFER_BYTES, file.take(length));
     io::copy(&mut body, &mut checked)?;
     let mut trailer = [0; TRAILER_BYTES];
@@ -562,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_waits_for_room_on_the_disk_and_in_the_quota() -> Result<(), StoreError> {
+    fn full_disk_or_quota_defers_snapshot() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
         for errno in [libc::ENOSPC, libc::EDQUOT] {
@@ -574,7 +578,7 @@ mod tests {
             assert_eq!(
                 fs::read_dir(tmp.path()).expect("lists").count(),
                 0,
-                "half of it takes no space"
+                "the partial file is deleted"
             );
         }
         dir.write_by(&SnapshotMeta::default(), fails(libc::EIO))
@@ -583,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_removed_does_not_keep_a_node_from_starting() -> Result<(), StoreError> {
+    fn undeletable_temporary_file_is_tolerated() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         fs::create_dir(tmp.path().join("snapshot-0.tmp")).expect("creates");
         let dir = SnapshotDir::open(tmp.path())?;
@@ -593,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_kept_while_a_newer_one_cannot_be_read() -> Result<(), StoreError> {
+    fn snapshot_is_retained_while_newer_one_is_unreadable() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
         let at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
@@ -607,7 +611,7 @@ mod tests {
         write(10)?;
         let unreadable = dir.path_of(at(20));
         std::os::unix::fs::symlink(&unreadable, &unreadable).expect("links to itself");
-        dir.distrust_newest();
+        dir.mark_newest_unreadable();
         write(15)?;
         assert!(
             !dir.remove_older()? && dir.path_of(at(15)).exists(),
@@ -619,7 +623,7 @@ mod tests {
         Ok(())
     }
 
-    /// Two snapshots, each of `bytes` bytes that take no space.
+    /// Creates two sparse snapshot files of `bytes` bytes each.
     fn two(dir: &SnapshotDir, bytes: u64) -> [PathBuf; 2] {
         [1, 2].map(|index| {
             let path = dir.path.join(format!("snapshot-{index:020}-1"));
@@ -631,12 +635,12 @@ mod tests {
     }
 
     #[test]
-    fn an_older_snapshot_makes_room_for_one_that_is_received() -> Result<(), StoreError> {
+    fn older_snapshot_is_deleted_for_incoming_one() -> Result<(), StoreError> {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = SnapshotDir::open(tmp.path())?;
         let [old, new] = two(&dir, 1);
         let mut incoming = dir.receive()?;
-        assert!(old.exists() && new.exists(), "there is room for all");
+        assert!(old.exists() && new.exists(), "there is enough space");
         // It turns out to be larger than the disk.
         incoming.file = File::options()
             .write(true)
@@ -645,18 +649,18 @@ mod tests {
         let error = dir
             .append(&mut incoming, b"more")
             .expect_err("it is still too large");
-        assert!(durable::is_full(&error), "{error}");
+        assert!(atomic_file::is_full(&error), "{error}");
         assert!(!old.exists() && new.exists());
 
-        let [old, new] = two(&dir, durable::free_bytes(tmp.path()).expect("tells"));
-        dir.distrust_newest();
+        let [old, new] = two(&dir, atomic_file::free_bytes(tmp.path()).expect("tells"));
+        dir.mark_newest_unreadable();
         drop(dir.receive()?);
         assert!(old.exists(), "it may be the only one that is left");
         dir.is_newest_bad.store(false, Ordering::Release);
         let mut incoming = dir.receive()?;
         assert!(
             !old.exists() && new.exists(),
-            "there is no room for a third one"
+            "there is no space for a third snapshot"
         );
         dir.append(&mut incoming, b"all ")
             .and_then(|()| dir.append(&mut incoming, b"there"))

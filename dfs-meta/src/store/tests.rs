@@ -1,4 +1,4 @@
-//! Log and snapshots, across restarts and with damage.
+//! Tests of the log and snapshots across restarts and with corruption.
 
 use std::{error::Error, fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
@@ -12,12 +12,12 @@ use openraft::{
 
 use super::{
     LogStore, SnapshotDir, StoreError, codec,
-    journal::{self, Journal},
+    journal::{self, Wal},
 };
 use crate::{
     fsm::{Batch, Command, RULES},
     raft::{
-        state_machine::Replica,
+        state_machine::StateMachine,
         types::{Entry, LogId, StorageError, TypeConfig, Vote},
     },
 };
@@ -26,23 +26,23 @@ type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, Replica, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Replica), StorageError> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
-        let (log, replica) = open(dir.path());
-        Ok((dir, log, replica))
+        let (log, state_machine) = open(dir.path());
+        Ok((dir, log, state_machine))
     }
 }
 
-fn open(dir: &Path) -> (LogStore, Replica) {
+fn open(dir: &Path) -> (LogStore, StateMachine) {
     let log = LogStore::open(&dir.join("raft")).unwrap();
-    let replica = open_replica(dir, log.purged_index()).unwrap();
-    (log, replica)
+    let state_machine = open_state_machine(dir, log.purged_index()).unwrap();
+    (log, state_machine)
 }
 
-fn open_replica(dir: &Path, purged: Option<u64>) -> Result<Replica, StoreError> {
+fn open_state_machine(dir: &Path, purged: Option<u64>) -> Result<StateMachine, StoreError> {
     let path = dir.join("snapshots");
-    Replica::open(Arc::new(SnapshotDir::open(&path)?), &path, purged, RULES)
+    StateMachine::open(Arc::new(SnapshotDir::open(&path)?), &path, purged, RULES)
 }
 
 fn at(index: u64) -> LogId {
@@ -75,12 +75,12 @@ fn session(index: u64, bytes: usize) -> Entry {
 }
 
 #[test]
-fn openrafts_own_suite_passes() {
+fn openraft_storage_suite() {
     Suite::test_all(Builder).unwrap();
 }
 
 #[tokio::test]
-async fn everything_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_state_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(dir.path()).unwrap();
     assert!(log.is_blank());
@@ -113,11 +113,11 @@ async fn everything_acknowledged_is_there_after_a_restart() {
             .collect::<Vec<_>>(),
         (10..96).collect::<Vec<_>>()
     );
-    assert_eq!(after, before, "what comes from disk is what was in memory");
+    assert_eq!(after, before, "entries read from disk match the cached ones");
 }
 
 #[tokio::test]
-async fn what_conflicts_with_a_snapshot_goes_when_the_log_is_purged_for_it() -> Outcome {
+async fn purge_removes_entries_that_conflict_with_snapshot() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open(dir.path())?;
     log.blocking_append((0..20).map(blank)).await?;
@@ -166,7 +166,7 @@ async fn old_entries_leave_memory_and_are_read_from_disk() {
 }
 
 #[tokio::test]
-async fn a_purged_log_gives_its_space_back() -> Outcome {
+async fn purge_frees_disk_space() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open_with(dir.path(), 1 << 20)?;
     let mut next = 0;
@@ -228,9 +228,9 @@ fn a_log_of_an_earlier_version_is_refused_and_kept() -> Outcome {
 }
 
 #[test]
-fn a_record_whose_own_checksum_is_wrong_is_named() -> Outcome {
+fn bad_value_checksum_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (journal, _) = Journal::open(dir.path(), journal::FILE_BYTES)?;
+    let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
     journal.put_entries(&[(0, encoded(&blank(0))), (1, b"\x02 no such thing".to_vec())])?;
     journal.flush()?;
     drop(journal);
@@ -248,10 +248,10 @@ fn a_record_whose_own_checksum_is_wrong_is_named() -> Outcome {
 }
 
 #[test]
-fn an_intact_log_of_another_version_is_not_called_damaged() -> Outcome {
+fn log_of_other_version_is_not_reported_as_corrupt() -> Outcome {
     let put = |record: Vec<u8>| -> Outcome<_> {
         let dir = tempfile::tempdir()?;
-        let (journal, _) = Journal::open(dir.path(), journal::FILE_BYTES)?;
+        let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
         journal.put_entries(&[(0, encoded(&blank(0))), (1, record)])?;
         journal.flush()?;
         Ok((dir, journal))
@@ -270,16 +270,16 @@ fn an_intact_log_of_another_version_is_not_called_damaged() -> Outcome {
         let path = dir.path().join("journal-0000000001");
         let before = fs::read(&path)?;
         check(LogStore::open(dir.path()).err().expect("refused"));
-        assert!(fs::read(&path)? == before, "the right version needs it");
+        assert!(fs::read(&path)? == before, "the file must not be modified");
     }
-    // What an entry contains is decoded when it is needed.
+    // Payloads are decoded lazily.
     let (_dir, journal) = put(encoded(&(at(1), 99_u32)))?;
     check(journal.read(0, 2).expect_err("no such payload is known"));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_missing_beginning_is_named() -> Outcome {
+async fn missing_first_segment_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open_with(dir.path(), 100_000)?;
     for index in 0..30 {
@@ -300,9 +300,9 @@ async fn a_missing_beginning_is_named() -> Outcome {
 }
 
 #[test]
-fn a_hole_is_named() -> Outcome {
+fn missing_entry_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (journal, _) = Journal::open(dir.path(), journal::FILE_BYTES)?;
+    let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
     let record = |index| (index, encoded(&blank(index)));
     journal.put_entries(&[record(0), record(2)])?;
     journal.flush()?;
@@ -316,7 +316,7 @@ fn a_hole_is_named() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
+async fn log_behind_watermark_is_rejected() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open(dir.path())?;
     log.save_vote(&Vote::new(1, 1)).await?;
@@ -328,15 +328,15 @@ async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
     assert_eq!(
         log.last_index(),
         Some(7),
-        "what was cut off is not asked for"
+        "a truncation lowers the watermark"
     );
     log.save_vote(&Vote::new(2, 1)).await?;
     log.blocking_append((8..20).map(blank)).await?;
     log.close().await?;
     drop(log);
 
-    let change = |change: &dyn Fn(&Journal) -> std::io::Result<()>| -> Outcome {
-        let (journal, _) = Journal::open(dir.path(), journal::FILE_BYTES)?;
+    let change = |change: &dyn Fn(&Wal) -> std::io::Result<()>| -> Outcome {
+        let (journal, _) = Wal::open(dir.path(), journal::SEGMENT_BYTES)?;
         change(&journal)?;
         Ok(journal.flush()?)
     };
@@ -376,7 +376,7 @@ async fn a_log_that_lost_its_end_or_its_vote_is_refused() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_damaged_end_that_was_acknowledged_is_refused_and_kept() -> Outcome {
+async fn corrupt_acknowledged_tail_is_rejected_and_preserved() -> Outcome {
     let dir = tempfile::tempdir()?;
     let mut log = LogStore::open(dir.path())?;
     log.blocking_append((0..10).map(|index| session(index, 100)))
@@ -397,7 +397,7 @@ async fn a_damaged_end_that_was_acknowledged_is_refused_and_kept() -> Outcome {
             .expect("refused")
             .to_string();
         assert!(error.contains("up to 9, and it ends at 8"), "{error}");
-        assert_eq!(fs::read(&path)?, bytes, "it may be needed still");
+        assert_eq!(fs::read(&path)?, bytes, "the file must not be modified");
     }
     // The administrator accepts the loss, which is then permanent.
     fs::remove_file(dir.path().join("MARK"))?;
@@ -411,23 +411,23 @@ async fn a_damaged_end_that_was_acknowledged_is_refused_and_kept() -> Outcome {
     Ok(())
 }
 
-async fn snapshots(dir: &Path, upto: &[u64]) -> Replica {
-    let mut replica = open_replica(dir, None).unwrap();
+async fn snapshots(dir: &Path, upto: &[u64]) -> StateMachine {
+    let mut state_machine = open_state_machine(dir, None).unwrap();
     let mut next = 1;
     for upto in upto {
-        replica
+        state_machine
             .apply((next..=*upto).map(|index| session(index, 5)))
             .await
             .unwrap();
         next = upto + 1;
-        replica
+        state_machine
             .get_snapshot_builder()
             .await
             .build_snapshot()
             .await
             .unwrap();
     }
-    replica
+    state_machine
 }
 
 fn files(dir: &Path) -> Vec<String> {
@@ -442,24 +442,24 @@ fn files(dir: &Path) -> Vec<String> {
 #[tokio::test]
 async fn the_newest_two_snapshots_are_kept_and_the_newest_is_restored() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = snapshots(dir.path(), &[10, 20, 30]).await;
+    let state_machine = snapshots(dir.path(), &[10, 20, 30]).await;
     assert_eq!(files(dir.path()).len(), 2);
     fs::write(dir.path().join("snapshots/snapshot-7.tmp"), "half written").unwrap();
-    let restored = open_replica(dir.path(), Some(30)).unwrap();
+    let restored = open_state_machine(dir.path(), Some(30)).unwrap();
     assert_eq!(files(dir.path()).len(), 2, "left-overs are removed");
     assert_eq!((restored.applied(), restored.now_ns()), (Some(at(30)), 30));
-    let bytes = |replica: &Replica| {
+    let bytes = |state_machine: &StateMachine| {
         let mut bytes = Vec::new();
-        replica
-            .peek(|state| state.write_snapshot(&mut bytes))
+        state_machine
+            .read_local(|state| state.write_snapshot(&mut bytes))
             .unwrap();
         bytes
     };
-    assert_eq!(bytes(&restored), bytes(&replica));
+    assert_eq!(bytes(&restored), bytes(&state_machine));
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_passed_over_if_the_log_reaches_back() {
+async fn corrupt_snapshot_is_skipped_if_log_reaches_back() {
     let dir = tempfile::tempdir().unwrap();
     drop(snapshots(dir.path(), &[10, 20]).await);
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
@@ -468,12 +468,12 @@ async fn a_damaged_snapshot_is_passed_over_if_the_log_reaches_back() {
         let mut bad = good.clone();
         bad[at] ^= 0x10;
         fs::write(&newest, &bad).unwrap();
-        let replica = open_replica(dir.path(), Some(10)).unwrap();
-        assert_eq!(replica.applied().map(|id| id.index), Some(10), "byte {at}");
-        assert!(!newest.exists(), "the damaged one is put aside");
+        let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
+        assert_eq!(state_machine.applied().map(|id| id.index), Some(10), "byte {at}");
+        assert!(!newest.exists(), "the corrupt snapshot is quarantined");
     }
     fs::write(&newest, &good[..good.len() - 3]).unwrap();
-    let error = open_replica(dir.path(), Some(15))
+    let error = open_state_machine(dir.path(), Some(15))
         .err()
         .expect("refused")
         .to_string();
@@ -484,20 +484,20 @@ async fn a_damaged_snapshot_is_passed_over_if_the_log_reaches_back() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_cannot_be_read_is_passed_over() {
+async fn unreadable_snapshot_is_skipped() {
     let dir = tempfile::tempdir().unwrap();
     drop(snapshots(dir.path(), &[10, 20]).await);
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
     // Reading a directory fails, as reading a bad sector does.
     fs::remove_file(&newest).unwrap();
     fs::create_dir(&newest).unwrap();
-    let replica = open_replica(dir.path(), Some(10)).unwrap();
-    assert_eq!(replica.applied().map(|id| id.index), Some(10));
+    let state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
+    assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
     assert!(newest.exists(), "it may be readable next time");
 }
 
 #[tokio::test]
-async fn a_snapshot_that_cannot_be_opened_or_deleted_hinders_no_other() {
+async fn inaccessible_snapshot_does_not_block_others() {
     let dir = tempfile::tempdir().unwrap();
     drop(snapshots(dir.path(), &[10, 20]).await);
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
@@ -507,13 +507,13 @@ async fn a_snapshot_that_cannot_be_opened_or_deleted_hinders_no_other() {
     // A directory cannot be deleted like a file.
     let oldest = dir.path().join("snapshots/snapshot-00000000000000000005-1");
     fs::create_dir(&oldest).unwrap();
-    let mut replica = open_replica(dir.path(), Some(10)).unwrap();
-    assert_eq!(replica.applied().map(|id| id.index), Some(10));
-    replica
+    let mut state_machine = open_state_machine(dir.path(), Some(10)).unwrap();
+    assert_eq!(state_machine.applied().map(|id| id.index), Some(10));
+    state_machine
         .apply((11..=30).map(|index| session(index, 5)))
         .await
         .unwrap();
-    replica
+    state_machine
         .get_snapshot_builder()
         .await
         .build_snapshot()
@@ -524,17 +524,17 @@ async fn a_snapshot_that_cannot_be_opened_or_deleted_hinders_no_other() {
         "the older good one has gone"
     );
     assert_eq!(
-        open_replica(dir.path(), Some(30))
+        open_state_machine(dir.path(), Some(30))
             .unwrap()
             .applied()
             .map(|id| id.index),
         Some(30)
     );
-    assert!(replica.begin_receiving_snapshot().await.is_ok());
+    assert!(state_machine.begin_receiving_snapshot().await.is_ok());
 }
 
 #[tokio::test]
-async fn a_snapshot_of_another_version_is_left_alone() {
+async fn snapshot_of_other_version_is_preserved() {
     let dir = tempfile::tempdir().unwrap();
     drop(snapshots(dir.path(), &[10, 20]).await);
     let newest = dir.path().join("snapshots").join(&files(dir.path())[1]);
@@ -548,14 +548,14 @@ async fn a_snapshot_of_another_version_is_left_alone() {
         let crc = crc32c(&bytes[..end - 8]);
         bytes[end..].copy_from_slice(&crc.to_le_bytes());
         fs::write(&newest, &bytes).unwrap();
-        let error = open_replica(dir.path(), None).err().expect("refused");
+        let error = open_state_machine(dir.path(), None).err().expect("refused");
         assert!(
             matches!(error, StoreError::Version { .. }),
             "byte {at}: {error}"
         );
         assert!(
             fs::read(&newest).unwrap() == bytes,
-            "the right version needs it"
+            "the file must not be modified"
         );
     }
 }
@@ -578,7 +578,7 @@ async fn an_older_snapshot_is_not_installed() {
         .unwrap();
     assert_eq!(behind.applied(), Some(at(20)));
     assert_eq!(
-        open_replica(dirs[1].path(), Some(20)).unwrap().applied(),
+        open_state_machine(dirs[1].path(), Some(20)).unwrap().applied(),
         Some(at(20)),
         "it is on disk too"
     );

@@ -1,10 +1,10 @@
-//! The thread that writes the log.
+//! The WAL writer thread.
 //!
-//! All changes go through one bounded queue, so they reach the journal in the order in which openraft made them. The
-//! thread takes everything that is queued, up to [`FLUSH_REQUESTS_MAX`] requests, flushes once for all of them, and
-//! only then answers.
+//! All changes pass through one bounded queue, so they reach the WAL in the order in which openraft
+//! issued them. The thread drains up to [`FLUSH_REQUESTS_MAX`] requests, flushes once for all of
+//! them (group commit), and then completes them.
 //!
-//! In a simulation there are no threads. Instead, each request queues blocking work that handles it.
+//! The simulation has no threads, so there each request is handled by a blocking task.
 
 use std::{
     io,
@@ -17,33 +17,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::crash::{self, Point};
-use dfs_proto::machine;
+use dfs_common::failpoint::{self, Failpoint};
+use dfs_proto::sim_hooks;
 use openraft::storage::LogFlushed;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
     StoreError,
-    journal::Journal,
-    mark::{Mark, Reach},
+    journal::Wal,
+    watermark::{WatermarkFile, DurableWatermark},
 };
 use crate::raft::types::{TypeConfig, Vote};
 
-/// Requests that share one flush.
+/// Maximum number of requests that share one flush.
 const FLUSH_REQUESTS_MAX: usize = 1024;
 /// Most requests that wait for the thread. openraft waits for each append, so there are never more than a few.
 const QUEUE_MAX: usize = 1024;
-/// How often the committed position is written to disk. After a restart, it only saves waiting for the leader to
-/// confirm entries that the node already has, and the additional record would make each small append half as large
-/// again.
+/// How often the committed log id is written. It only speeds up a restart, and the extra record
+/// would add half to the size of each small append.
 const COMMITTED_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the size on disk is determined.
+/// How often the size on disk is recomputed.
 const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A change of the log.
-pub(crate) enum Request {
-    /// Entries by index. `committed` is written along with them, because it need not be recent.
+pub(crate) enum WriteRequest {
+    /// Entries by index. `committed` is piggybacked, because it may be stale.
     Append {
         records: Vec<(u64, Vec<u8>)>,
         committed: Option<Vec<u8>>,
@@ -58,7 +57,7 @@ pub(crate) enum Request {
     },
     /// Discards the entries from this index on.
     Truncate { since: u64, done: Done },
-    /// Discards the entries up to this index. `bytes` is the encoded position.
+    /// Discards the entries up to this index. `bytes` is the encoded log id.
     Purge {
         upto: u64,
         bytes: Vec<u8>,
@@ -71,94 +70,94 @@ pub(crate) enum Request {
     },
 }
 
-/// Where the outcome of a request goes.
+/// Completion channel of a request.
 pub(crate) type Done = oneshot::Sender<io::Result<()>>;
 
 /// The state shared by the thread and the log.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct WriterProgress {
     /// Entries below this index are durable and need not be cached.
     pub(crate) flushed_next: AtomicU64,
     /// Bytes on disk, as last determined.
     pub(crate) size_bytes: AtomicU64,
-    unanswered: Mutex<Unanswered>,
+    pending: Mutex<PendingWrites>,
 }
 
-/// Requests that the thread has not answered yet.
+/// Requests that the thread has not completed yet.
 #[derive(Default)]
-struct Unanswered {
+struct PendingWrites {
     requests: usize,
-    /// When the thread last answered, or when the first of them was sent if that was later.
+    /// The later of the last completion and the submission of the oldest pending request.
     since: Option<Instant>,
 }
 
-impl Progress {
-    /// How long the disk has owed an answer.
-    pub(crate) fn silence(&self) -> Duration {
-        let unanswered = self.unanswered.lock();
-        unanswered
+impl WriterProgress {
+    /// How long the disk has made no progress on pending requests.
+    pub(crate) fn stall_time(&self) -> Duration {
+        let pending = self.pending.lock();
+        pending
             .since
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Gives the disk its time anew, because this process did not run either.
-    pub(crate) fn excuse_silence(&self) {
-        let mut unanswered = self.unanswered.lock();
-        unanswered.since = unanswered.since.map(|_| Instant::now());
+    /// Restarts the stall timer after this process was paused.
+    pub(crate) fn reset_stall_timer(&self) {
+        let mut pending = self.pending.lock();
+        pending.since = pending.since.map(|_| Instant::now());
     }
 
     fn sent(&self) {
-        let mut unanswered = self.unanswered.lock();
-        unanswered.requests += 1;
-        unanswered.since.get_or_insert_with(Instant::now);
+        let mut pending = self.pending.lock();
+        pending.requests += 1;
+        pending.since.get_or_insert_with(Instant::now);
     }
 
-    fn answered(&self, requests: usize) {
-        let mut unanswered = self.unanswered.lock();
-        unanswered.requests = unanswered.requests.saturating_sub(requests);
-        unanswered.since = (unanswered.requests > 0).then(Instant::now);
+    fn completed(&self, requests: usize) {
+        let mut pending = self.pending.lock();
+        pending.requests = pending.requests.saturating_sub(requests);
+        pending.since = (pending.requests > 0).then(Instant::now);
     }
 }
 
 /// The sending side of the thread.
-pub(crate) struct Writer {
-    queue: SyncSender<Request>,
-    progress: Arc<Progress>,
-    runs: Runs,
+pub(crate) struct WalWriter {
+    queue: SyncSender<WriteRequest>,
+    progress: Arc<WriterProgress>,
+    runs: Executor,
 }
 
 /// Where the receiving side runs.
-enum Runs {
+enum Executor {
     Thread(Option<JoinHandle<()>>),
-    Turns(Arc<Mutex<(Thread, Receiver<Request>)>>),
+    Simulated(Arc<Mutex<(Thread, Receiver<WriteRequest>)>>),
 }
 
-impl Writer {
+impl WalWriter {
     /// Starts the thread.
     pub(crate) fn start(
-        disk: Arc<Journal>,
-        mark: Mark,
-        progress: Arc<Progress>,
+        wal: Arc<Wal>,
+        watermark_file: WatermarkFile,
+        progress: Arc<WriterProgress>,
     ) -> Result<Self, StoreError> {
         let (queue, requests) = sync_channel(QUEUE_MAX);
-        let path = disk.path().to_owned();
+        let path = wal.path().to_owned();
         progress
             .size_bytes
-            .store(disk.size_bytes(), Ordering::Relaxed);
-        let reach = mark.noted();
+            .store(wal.size_bytes(), Ordering::Relaxed);
+        let watermark = watermark_file.current();
         let thread = Thread {
-            disk,
-            mark,
-            reach,
+            wal,
+            watermark_file,
+            watermark,
             progress: progress.clone(),
             committed_at: None,
             failed: None,
         };
-        if machine::simulated().is_some() {
+        if sim_hooks::installed().is_some() {
             return Ok(Self {
                 queue,
                 progress,
-                runs: Runs::Turns(Arc::new(Mutex::new((thread, requests)))),
+                runs: Executor::Simulated(Arc::new(Mutex::new((thread, requests)))),
             });
         }
         let thread = Builder::new()
@@ -168,7 +167,7 @@ impl Writer {
         Ok(Self {
             queue,
             progress,
-            runs: Runs::Thread(Some(thread)),
+            runs: Executor::Thread(Some(thread)),
         })
     }
 
@@ -176,33 +175,33 @@ impl Writer {
     ///
     /// # Errors
     /// The thread is gone, or the queue is full, which means that the disk has stopped answering.
-    pub(crate) fn send(&self, request: Request) -> io::Result<()> {
-        // Counted first, because the thread may answer before `try_send` returns.
+    pub(crate) fn send(&self, request: WriteRequest) -> io::Result<()> {
+        // Count first, because the thread may complete the request before `try_send` returns.
         self.progress.sent();
         self.queue.try_send(request).map_err(|error| {
-            self.progress.answered(1);
+            self.progress.completed(1);
             match error {
                 TrySendError::Full(_) => io::Error::other("the log's disk does not keep up"),
                 TrySendError::Disconnected(_) => io::Error::other("the log is closed"),
             }
         })?;
-        if let Runs::Turns(turns) = &self.runs {
+        if let Executor::Simulated(turns) = &self.runs {
             let turns = turns.clone();
-            drop(machine::spawn_blocking(move || {
+            drop(sim_hooks::spawn_blocking(move || {
                 let (thread, requests) = &mut *turns.lock();
-                thread.turn(requests);
+                thread.poll(requests);
             }));
         }
         Ok(())
     }
 }
 
-impl Drop for Writer {
+impl Drop for WalWriter {
     /// Queued requests are written and flushed even if there was no `Close`.
     fn drop(&mut self) {
         let (queue, _) = sync_channel(0);
         self.queue = queue;
-        if let Runs::Thread(thread) = &mut self.runs
+        if let Executor::Thread(thread) = &mut self.runs
             && let Some(thread) = thread.take()
             && thread.join().is_err()
         {
@@ -211,8 +210,8 @@ impl Drop for Writer {
     }
 }
 
-/// An answer that waits for the flush.
-enum Answer {
+/// A completion that waits for the flush.
+enum Completion {
     Append {
         next: u64,
         callback: LogFlushed<TypeConfig>,
@@ -221,84 +220,84 @@ enum Answer {
 }
 
 struct Thread {
-    disk: Arc<Journal>,
-    mark: Mark,
-    /// How far the log reaches, including what was handed to the journal but not flushed yet.
-    reach: Reach,
-    progress: Arc<Progress>,
-    /// When the committed position was last written with an append.
+    wal: Arc<Wal>,
+    watermark_file: WatermarkFile,
+    /// The extent of the log, including buffered records.
+    watermark: DurableWatermark,
+    progress: Arc<WriterProgress>,
+    /// When the committed log id was last written with an append.
     committed_at: Option<Instant>,
     /// Set after a failure. From then on, all requests fail, because the state on disk is unknown.
     failed: Option<String>,
 }
 
 impl Thread {
-    fn run(mut self, requests: &Receiver<Request>) {
+    fn run(mut self, requests: &Receiver<WriteRequest>) {
         let mut open = true;
         let mut noted = Instant::now();
         while open {
             match requests.recv_timeout(SIZE_INTERVAL) {
-                Ok(first) => open = self.round(first, requests),
+                Ok(first) => open = self.write_batch(first, requests),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => open = false,
             }
             if noted.elapsed() >= SIZE_INTERVAL {
-                self.note_size();
+                self.update_size();
                 noted = Instant::now();
             }
         }
-        if let Err(error) = self.disk.flush() {
+        if let Err(error) = self.wal.flush() {
             tracing::error!(%error, "the last flush of the log failed");
         }
     }
 
-    /// Handles what is queued.
-    fn turn(&mut self, requests: &Receiver<Request>) {
+    /// Handles the queued requests, if any.
+    fn poll(&mut self, requests: &Receiver<WriteRequest>) {
         if let Ok(first) = requests.try_recv() {
-            self.round(first, requests);
+            self.write_batch(first, requests);
         }
     }
 
-    /// Handles what is queued, flushes once, and answers. Returns `false` when the log is closed.
-    fn round(&mut self, first: Request, requests: &Receiver<Request>) -> bool {
-        let mut answers = Vec::new();
+    /// Handles a batch of requests with one flush. Returns `false` when the log is closed.
+    fn write_batch(&mut self, first: WriteRequest, requests: &Receiver<WriteRequest>) -> bool {
+        let mut completions = Vec::new();
         let mut open = true;
         let mut result = Ok(());
         for request in std::iter::once(first)
             .chain(requests.try_iter())
             .take(FLUSH_REQUESTS_MAX)
         {
-            open &= !matches!(request, Request::Close { .. });
+            open &= !matches!(request, WriteRequest::Close { .. });
             let (done, answer) = self.change(request);
-            answers.push(answer);
+            completions.push(answer);
             result = result.and(done);
         }
-        let appends = answers
+        let appends = completions
             .iter()
-            .any(|answer| matches!(answer, Answer::Append { .. }));
-        let result = result.and_then(|()| self.disk.flush());
+            .any(|answer| matches!(answer, Completion::Append { .. }));
+        let result = result.and_then(|()| self.wal.flush());
         if appends {
-            crash::point(Point::LogFlushed);
+            failpoint::hit(Failpoint::LogFlushed);
         }
-        // After a failure, it is unknown how far the log reaches.
+        // After a failure, the extent of the log is unknown.
         let result = if self.failed.is_none() {
-            result.and_then(|()| self.mark.note(self.reach))
+            result.and_then(|()| self.watermark_file.set(self.watermark))
         } else {
             result
         };
-        self.answer(result, answers);
+        self.complete(result, completions);
         open
     }
 
-    fn change(&mut self, request: Request) -> (io::Result<()>, Answer) {
+    fn change(&mut self, request: WriteRequest) -> (io::Result<()>, Completion) {
         match request {
-            Request::Append {
+            WriteRequest::Append {
                 records,
                 committed,
                 callback,
             } => {
                 let next = records.last().map_or(0, |(index, _)| index + 1);
-                self.reach.next = self.reach.next.max(next);
+                self.watermark.next = self.watermark.next.max(next);
                 let due = self
                     .committed_at
                     .is_none_or(|at| at.elapsed() >= COMMITTED_INTERVAL);
@@ -308,72 +307,72 @@ impl Thread {
                 }
                 self.committed(committed);
                 (
-                    self.disk.put_entries(&records),
-                    Answer::Append { next, callback },
+                    self.wal.put_entries(&records),
+                    Completion::Append { next, callback },
                 )
             }
-            Request::Vote {
+            WriteRequest::Vote {
                 vote,
                 bytes,
                 committed,
                 done,
             } => {
-                self.reach.vote = Some(vote);
+                self.watermark.vote = Some(vote);
                 self.committed(committed);
-                self.disk.put_vote(bytes);
-                (Ok(()), Answer::Done(done))
+                self.wal.put_vote(bytes);
+                (Ok(()), Completion::Done(done))
             }
-            Request::Truncate { since, done } => {
-                self.reach.next = self.reach.next.min(since);
-                let lowered = self.mark.lower(since);
-                self.disk.truncate(since);
-                (lowered, Answer::Done(done))
+            WriteRequest::Truncate { since, done } => {
+                self.watermark.next = self.watermark.next.min(since);
+                let lowered = self.watermark_file.lower(since);
+                self.wal.truncate(since);
+                (lowered, Completion::Done(done))
             }
-            Request::Purge { upto, bytes, done } => {
-                self.reach.next = self.reach.next.max(upto + 1);
-                self.disk.purge(upto, bytes);
-                (Ok(()), Answer::Done(done))
+            WriteRequest::Purge { upto, bytes, done } => {
+                self.watermark.next = self.watermark.next.max(upto + 1);
+                self.wal.purge(upto, bytes);
+                (Ok(()), Completion::Done(done))
             }
-            Request::Close { committed, done } => {
+            WriteRequest::Close { committed, done } => {
                 self.committed(committed);
-                (Ok(()), Answer::Done(done))
+                (Ok(()), Completion::Done(done))
             }
         }
     }
 
     fn committed(&self, bytes: Option<Vec<u8>>) {
         if let Some(bytes) = bytes {
-            self.disk.put_committed(bytes);
+            self.wal.put_committed(bytes);
         }
     }
 
-    fn answer(&mut self, result: io::Result<()>, answers: Vec<Answer>) {
+    fn complete(&mut self, result: io::Result<()>, completions: Vec<Completion>) {
         if let (Err(error), None) = (&result, &self.failed) {
-            tracing::error!(path = %self.disk.path().display(), %error, "the log cannot be written; this node must stop");
+            tracing::error!(path = %self.wal.path().display(), %error, "the log cannot be written; this node must stop");
             self.failed = Some(error.to_string());
         }
-        self.progress.answered(answers.len());
-        for answer in answers {
+        self.progress.completed(completions.len());
+        for answer in completions {
             let result = match &self.failed {
                 Some(reason) => Err(io::Error::other(reason.clone())),
                 None => Ok(()),
             };
             match answer {
-                Answer::Append { next, callback } => {
+                Completion::Append { next, callback } => {
                     if result.is_ok() {
                         self.progress.flushed_next.store(next, Ordering::Release);
                     }
                     callback.log_io_completed(result);
                 }
                 // The caller may be gone.
-                Answer::Done(done) => drop(done.send(result)),
+                Completion::Done(done) => drop(done.send(result)),
             }
         }
     }
 
-    fn note_size(&self) {
+    fn update_size(&self) {
         self.progress
             .size_bytes
-            .store(self.disk.size_bytes(), Ordering::Relaxed);
+            .store(self.wal.size_bytes(), Ordering::Relaxed);
     }
 }

@@ -1,30 +1,33 @@
-//! Disks and scrubs. Texts from a node are shortened and cleaned here, because they are shown in terminals.
+//! Conversions for disk reports and scrubs. Strings from a node are sanitized here, because they
+//! are printed in terminals.
 
 use dfs_common::{
     Uuid,
-    disk::{
-        DiskEvent, DiskNotice, DiskReport, ScrubOrder, ScrubPass, ScrubReport, ScrubState,
-        ScrubVerb,
+    disk_report::{
+        DiskEventKind, DiskEvent, DiskReport, ScrubCommand, ScrubPass, ScrubReport, ScrubState,
+        ScrubAction,
     },
 };
 
 use super::{id_bytes, malformed};
 use crate::{status::RpcError, v1};
 
-/// Longest path or reason that is accepted, in characters.
+/// Maximum length of a path or reason in characters.
 const TEXT_MAX: usize = 300;
 
-/// Removes control characters from the text of a node, and limits its length.
+/// Removes control characters from a node's string and truncates it.
 #[must_use]
-pub fn clean(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     text.chars()
         .filter(|c| !c.is_control())
         .take(TEXT_MAX)
         .collect()
 }
 
+/// Parses a disk id.
+///
 /// # Errors
-/// Not 16 bytes, or zero.
+/// Fails if the id is not 16 bytes long or is zero.
 pub fn disk_id(bytes: &[u8]) -> Result<Uuid, RpcError> {
     Uuid::from_slice(bytes)
         .filter(|id| !id.is_zero())
@@ -41,7 +44,7 @@ impl From<&DiskReport> for v1::DiskReport {
             capacity_bytes: report.capacity_bytes,
             used_bytes: report.used_bytes,
             chunk_count: report.chunk_count,
-            quarantined_copies: report.quarantined.0,
+            quarantined_replicas: report.quarantined.0,
             quarantined_bytes: report.quarantined.1,
             scrub: Some(report.scrub.into()),
         }
@@ -54,12 +57,12 @@ impl TryFrom<v1::DiskReport> for DiskReport {
     fn try_from(wire: v1::DiskReport) -> Result<Self, RpcError> {
         Ok(Self {
             id: disk_id(&wire.disk_id)?,
-            path: clean(&wire.path),
-            failure: wire.failed.then(|| clean(&wire.reason)),
+            path: sanitize(&wire.path),
+            failure: wire.failed.then(|| sanitize(&wire.reason)),
             capacity_bytes: wire.capacity_bytes,
             used_bytes: wire.used_bytes,
             chunk_count: wire.chunk_count,
-            quarantined: (wire.quarantined_copies, wire.quarantined_bytes),
+            quarantined: (wire.quarantined_replicas, wire.quarantined_bytes),
             scrub: wire
                 .scrub
                 .map(ScrubReport::try_from)
@@ -76,8 +79,8 @@ impl From<ScrubReport> for v1::ScrubReport {
             started_ns: report.started_ns,
             chunks: report.chunks,
             bytes: report.bytes,
-            bad: report.bad,
-            done: report.done,
+            corrupt: report.bad,
+            progress: report.done,
             bytes_per_s: report.bytes_per_s,
             eta_ms: report.eta_ms,
             next_ns: report.next_ns,
@@ -95,9 +98,9 @@ impl TryFrom<v1::ScrubReport> for ScrubReport {
             started_ns: wire.started_ns,
             chunks: wire.chunks,
             bytes: wire.bytes,
-            bad: wire.bad,
-            done: if wire.done.is_finite() {
-                wire.done.clamp(0.0, 1.0)
+            bad: wire.corrupt,
+            done: if wire.progress.is_finite() {
+                wire.progress.clamp(0.0, 1.0)
             } else {
                 0.0
             },
@@ -128,7 +131,7 @@ impl From<ScrubPass> for v1::ScrubPass {
             ended_ns,
             chunks,
             bytes,
-            bad,
+            corrupt: bad,
         }
     }
 }
@@ -140,7 +143,7 @@ impl From<v1::ScrubPass> for ScrubPass {
             ended_ns,
             chunks,
             bytes,
-            bad,
+            corrupt: bad,
         }: v1::ScrubPass,
     ) -> Self {
         Self {
@@ -164,8 +167,10 @@ pub fn scrub_state_to_wire(state: ScrubState) -> v1::ScrubState {
     }
 }
 
+/// Parses the enum from its wire number.
+///
 /// # Errors
-/// The number has no meaning.
+/// Fails if the value is unspecified or unknown.
 pub fn scrub_state(wire: i32) -> Result<ScrubState, RpcError> {
     match v1::ScrubState::try_from(wire) {
         Ok(v1::ScrubState::Off) => Ok(ScrubState::Off),
@@ -176,83 +181,85 @@ pub fn scrub_state(wire: i32) -> Result<ScrubState, RpcError> {
     }
 }
 
-/// Converts a scrub verb to the wire.
+/// Converts a scrub action to the wire.
 #[must_use]
-pub fn scrub_verb_to_wire(verb: ScrubVerb) -> v1::ScrubVerb {
-    match verb {
-        ScrubVerb::Start => v1::ScrubVerb::Start,
-        ScrubVerb::Pause => v1::ScrubVerb::Pause,
-        ScrubVerb::Resume => v1::ScrubVerb::Resume,
+pub fn scrub_action_to_wire(action: ScrubAction) -> v1::ScrubAction {
+    match action {
+        ScrubAction::Start => v1::ScrubAction::Start,
+        ScrubAction::Pause => v1::ScrubAction::Pause,
+        ScrubAction::Resume => v1::ScrubAction::Resume,
     }
 }
 
+/// Parses the enum from its wire number.
+///
 /// # Errors
-/// The number has no meaning.
-pub fn scrub_verb(wire: i32) -> Result<ScrubVerb, RpcError> {
-    match v1::ScrubVerb::try_from(wire) {
-        Ok(v1::ScrubVerb::Start) => Ok(ScrubVerb::Start),
-        Ok(v1::ScrubVerb::Pause) => Ok(ScrubVerb::Pause),
-        Ok(v1::ScrubVerb::Resume) => Ok(ScrubVerb::Resume),
-        Ok(v1::ScrubVerb::Unspecified) | Err(_) => Err(malformed("order about scrubs")),
+/// Fails if the value is unspecified or unknown.
+pub fn scrub_action(wire: i32) -> Result<ScrubAction, RpcError> {
+    match v1::ScrubAction::try_from(wire) {
+        Ok(v1::ScrubAction::Start) => Ok(ScrubAction::Start),
+        Ok(v1::ScrubAction::Pause) => Ok(ScrubAction::Pause),
+        Ok(v1::ScrubAction::Resume) => Ok(ScrubAction::Resume),
+        Ok(v1::ScrubAction::Unspecified) | Err(_) => Err(malformed("scrub action")),
     }
 }
 
-impl From<ScrubOrder> for v1::ScrubOrder {
-    fn from(ScrubOrder { number, verb }: ScrubOrder) -> Self {
+impl From<ScrubCommand> for v1::ScrubCommand {
+    fn from(ScrubCommand { seq: number, action: verb }: ScrubCommand) -> Self {
         Self {
-            number,
-            verb: scrub_verb_to_wire(verb).into(),
+            seq: number,
+            action: scrub_action_to_wire(verb).into(),
         }
     }
 }
 
-impl TryFrom<v1::ScrubOrder> for ScrubOrder {
+impl TryFrom<v1::ScrubCommand> for ScrubCommand {
     type Error = RpcError;
 
-    fn try_from(wire: v1::ScrubOrder) -> Result<Self, RpcError> {
+    fn try_from(wire: v1::ScrubCommand) -> Result<Self, RpcError> {
         Ok(Self {
-            number: wire.number,
-            verb: scrub_verb(wire.verb)?,
+            seq: wire.seq,
+            action: scrub_action(wire.action)?,
         })
     }
 }
 
-impl From<&DiskNotice> for v1::DiskNotice {
-    fn from(notice: &DiskNotice) -> Self {
-        use v1::disk_notice::What;
-        let what = match &notice.what {
-            DiskEvent::Failed { reason, copies } => What::Failed(v1::DiskFailure {
+impl From<&DiskEvent> for v1::DiskEvent {
+    fn from(event: &DiskEvent) -> Self {
+        use v1::disk_event::Kind;
+        let kind = match &event.kind {
+            DiskEventKind::Failed { reason, replicas: copies } => Kind::Failed(v1::DiskFailure {
                 reason: reason.clone(),
-                copies: *copies,
+                replicas: *copies,
             }),
-            DiskEvent::Returned => What::Returned(v1::DiskReturn {}),
-            DiskEvent::Pass(pass) => What::Pass((*pass).into()),
+            DiskEventKind::Returned => Kind::Recovered(v1::DiskRecovery {}),
+            DiskEventKind::Pass(pass) => Kind::ScrubPass((*pass).into()),
         };
         Self {
-            disk_id: id_bytes(notice.id.as_bytes()),
-            disk: notice.path.clone(),
-            what: Some(what),
+            disk_id: id_bytes(event.id.as_bytes()),
+            disk: event.path.clone(),
+            kind: Some(kind),
         }
     }
 }
 
-impl TryFrom<v1::DiskNotice> for DiskNotice {
+impl TryFrom<v1::DiskEvent> for DiskEvent {
     type Error = RpcError;
 
-    fn try_from(wire: v1::DiskNotice) -> Result<Self, RpcError> {
-        use v1::disk_notice::What;
-        let what = match wire.what.ok_or_else(|| malformed("notice of a disk"))? {
-            What::Failed(v1::DiskFailure { reason, copies }) => DiskEvent::Failed {
-                reason: clean(&reason),
-                copies,
+    fn try_from(wire: v1::DiskEvent) -> Result<Self, RpcError> {
+        use v1::disk_event::Kind;
+        let kind = match wire.kind.ok_or_else(|| malformed("disk event"))? {
+            Kind::Failed(v1::DiskFailure { reason, replicas: copies }) => DiskEventKind::Failed {
+                reason: sanitize(&reason),
+                replicas: copies,
             },
-            What::Returned(v1::DiskReturn {}) => DiskEvent::Returned,
-            What::Pass(pass) => DiskEvent::Pass(pass.into()),
+            Kind::Recovered(v1::DiskRecovery {}) => DiskEventKind::Returned,
+            Kind::ScrubPass(pass) => DiskEventKind::Pass(pass.into()),
         };
         Ok(Self {
             id: disk_id(&wire.disk_id)?,
-            path: clean(&wire.disk),
-            what,
+            path: sanitize(&wire.disk),
+            kind,
         })
     }
 }
@@ -262,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_and_notices_survive_the_wire() {
+    fn reports_and_events_round_trip() {
         let pass = ScrubPass {
             started_ns: -1,
             ended_ns: 5,
@@ -303,29 +310,29 @@ mod tests {
                 Ok(report)
             );
         }
-        let failed = DiskEvent::Failed {
+        let failed = DiskEventKind::Failed {
             reason: "EIO".into(),
-            copies: 3,
+            replicas: 3,
         };
-        for what in [failed, DiskEvent::Returned, DiskEvent::Pass(pass)] {
-            let notice = DiskNotice {
+        for kind in [failed, DiskEventKind::Returned, DiskEventKind::Pass(pass)] {
+            let event = DiskEvent {
                 id: Uuid([2; 16]),
                 path: "/e".into(),
-                what,
+                kind,
             };
             assert_eq!(
-                DiskNotice::try_from(v1::DiskNotice::from(&notice)),
-                Ok(notice)
+                DiskEvent::try_from(v1::DiskEvent::from(&event)),
+                Ok(event)
             );
         }
-        for verb in [ScrubVerb::Start, ScrubVerb::Pause, ScrubVerb::Resume] {
-            let order = ScrubOrder { number: 7, verb };
-            assert_eq!(ScrubOrder::try_from(v1::ScrubOrder::from(order)), Ok(order));
+        for action in [ScrubAction::Start, ScrubAction::Pause, ScrubAction::Resume] {
+            let command = ScrubCommand { seq: 7, action };
+            assert_eq!(ScrubCommand::try_from(v1::ScrubCommand::from(command)), Ok(command));
         }
     }
 
     #[test]
-    fn nonsense_is_refused_and_texts_are_cleaned() {
+    fn malformed_input_is_rejected_and_strings_are_sanitized() {
         let wire = v1::DiskReport {
             disk_id: vec![1; 16].into(),
             path: "a\nb\u{1b}[0m".into(),
@@ -344,14 +351,14 @@ mod tests {
         );
         assert!(ScrubReport::try_from(v1::ScrubReport::default()).is_err());
         assert!(
-            ScrubOrder::try_from(v1::ScrubOrder {
-                number: 1,
-                verb: 77
+            ScrubCommand::try_from(v1::ScrubCommand {
+                seq: 1,
+                action: 77
             })
             .is_err()
         );
         assert!(
-            DiskNotice::try_from(v1::DiskNotice {
+            DiskEvent::try_from(v1::DiskEvent {
                 disk_id: vec![1; 16].into(),
                 ..Default::default()
             })

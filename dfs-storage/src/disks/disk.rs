@@ -1,4 +1,4 @@
-//! One data directory: in use, or taken out.
+//! A volume: one data directory, either online or offline.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,114 +9,116 @@ use std::{
 use bytes::Bytes;
 use dfs_common::Uuid;
 use dfs_proto::{
-    machine,
+    sim_hooks,
     metrics::{self, Histogram},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
 
-use super::health::{Health, Verdict};
+use super::health::{VolumeHealth, HealthAction};
 use crate::{
-    data_dir::{self, Claim, DataDir, DataDirError, Membership, Trouble},
+    data_dir::{self, LockedDir, VolumeDir, VolumeDirError, NodeMembership, ProbeError},
     engine::{
-        ChunkEngine as _, ChunkFacts, ChunkWriter, EngineError, Finished, StoredChunk,
-        disk::DiskEngine,
+        ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, WriteOutcome, StoredChunk,
+        disk::FileEngine,
     },
-    pool::PoolPlace,
+    pool::IoSlot,
 };
 
-/// A call that makes no progress for this long hangs, even if probes succeed: a part of the disk may not answer, such as
-/// one of the devices below a logical volume. A busy disk needs seconds for a file.
-const HANGS_AFTER: Duration = Duration::from_secs(120);
+/// A call that makes no progress for this long is considered hung even if probes succeed, because
+/// part of a disk (such as one device of a logical volume) can stop responding. A busy disk takes
+/// seconds per file.
+const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Limits for the space of a disk.
+/// Space limits of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Limits {
-    /// Most bytes of chunks; `None`: as many as the file system can hold.
+pub struct VolumeLimits {
+    /// Maximum bytes of chunks; `None` for the size of the file system.
     pub capacity: Option<u64>,
-    /// Bytes to leave free on the file system; `None`: the default.
+    /// Bytes to leave free on the file system; `None` for the default.
     pub reserve: Option<u64>,
-    /// Number of the node's data directories on the same file system, which share its free space.
+    /// Number of this node's volumes on the same file system, which share its free space.
     pub share: u64,
 }
 
-/// One data directory.
+/// One data directory of a storage node, normally on its own disk.
 #[derive(Debug)]
-pub struct Disk {
+pub struct Volume {
     path: PathBuf,
-    limits: Limits,
-    state: RwLock<State>,
-    health: Mutex<Health>,
-    /// Signals that an error occurred and the disk should be probed soon.
-    trouble: Notify,
-    /// Work that is waiting for this disk, and since when.
-    calls: Mutex<Vec<(Arc<PoolPlace>, Instant)>>,
-    /// How long it takes to make a chunk durable, seconds.
-    syncs: Histogram,
+    limits: VolumeLimits,
+    state: RwLock<VolumeState>,
+    health: Mutex<VolumeHealth>,
+    /// Notified on an I/O error, to trigger a probe.
+    io_error: Notify,
+    /// Calls in progress on this volume, with their start times.
+    calls: Mutex<Vec<(Arc<IoSlot>, Instant)>>,
+    /// Latency of making a chunk durable, in seconds.
+    sync_latency: Histogram,
 }
 
-/// Registers work as waiting for a disk until this is dropped.
-struct Call<'a>(&'a Disk, Option<Arc<PoolPlace>>);
+/// Registers a call as in progress on a volume until dropped.
+struct CallGuard<'a>(&'a Volume, Option<Arc<IoSlot>>);
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let Some(place) = &self.1 else { return };
+        let Some(slot) = &self.1 else { return };
         let mut calls = self.0.calls();
-        if let Some(at) = calls.iter().position(|(call, _)| Arc::ptr_eq(call, place)) {
+        if let Some(at) = calls.iter().position(|(call, _)| Arc::ptr_eq(call, slot)) {
             calls.swap_remove(at);
         }
     }
 }
 
 #[derive(Debug)]
-struct State {
-    /// Uuid of the directory, or a temporary random one if the directory could not be read yet.
+struct VolumeState {
+    /// Uuid of the volume, or a temporary random one if its identity file has not been read yet.
     id: Uuid,
-    known: bool,
-    works: Result<Arc<Working>, String>,
-    /// Number of chunks when it was taken out.
-    lost: u64,
+    id_known: bool,
+    online: Result<Arc<OnlineVolume>, String>,
+    /// Number of chunks when the volume went offline.
+    lost_chunks: u64,
 }
 
-/// State of a working disk. Results that come from it after the disk was taken out do not count.
+/// State of an online volume. Results obtained from it are discarded once the volume goes offline.
 #[derive(Debug)]
-struct Working {
-    dir: Mutex<DataDir>,
-    engine: DiskEngine,
+struct OnlineVolume {
+    dir: Mutex<VolumeDir>,
+    engine: FileEngine,
 }
 
-impl Disk {
-    /// Takes a directory into use. Counts its chunks, so it blocks.
+impl Volume {
+    /// Opens the engine in `dir`. Blocks while counting chunks.
     ///
     /// # Errors
-    /// Why its chunks cannot be used; only errors of the disk itself.
-    fn start(dir: DataDir, limits: Limits) -> Result<Working, EngineError> {
-        let engine = DiskEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
-        Ok(Working {
+    /// An I/O error.
+    fn start(dir: VolumeDir, limits: VolumeLimits) -> Result<OnlineVolume, EngineError> {
+        let engine = FileEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
+        Ok(OnlineVolume {
             dir: Mutex::new(dir),
             engine,
         })
     }
 
-    /// The disk in `path`. `dir` is its opened directory, or the reason that it cannot be used.
+    /// Opens the volume at `path`. If `dir` is an error or its chunks cannot be read, the volume
+    /// starts offline. Blocks.
     #[must_use]
-    pub fn open(path: PathBuf, dir: Result<DataDir, DataDirError>, limits: Limits) -> Self {
-        let (id, known) = dir
+    pub fn open(path: PathBuf, dir: Result<VolumeDir, VolumeDirError>, limits: VolumeLimits) -> Self {
+        let (id, id_known) = dir
             .as_ref()
-            .map_or_else(|_| (Uuid::random(), false), |dir| (dir.disk(), true));
-        let works = dir
+            .map_or_else(|_| (Uuid::random(), false), |dir| (dir.volume_id(), true));
+        let opened = dir
             .map_err(|error| error.to_string())
             .and_then(|dir| Self::start(dir, limits).map_err(|error| error.to_string()));
-        if let Err(reason) = &works {
+        if let Err(reason) = &opened {
             tracing::error!(disk = %path.display(), reason, "cannot use a data directory; continuing with the others");
         }
-        let state = State {
+        let state = VolumeState {
             id,
-            known,
-            works: works.map(Arc::new),
-            lost: 0,
+            id_known,
+            online: opened.map(Arc::new),
+            lost_chunks: 0,
         };
-        let health = Mutex::new(Health::new(state.works.is_ok(), Instant::now()));
+        let health = Mutex::new(VolumeHealth::new(state.online.is_ok(), Instant::now()));
         let trouble = Notify::new();
         let calls = Mutex::default();
         Self {
@@ -124,397 +126,407 @@ impl Disk {
             limits,
             state: RwLock::new(state),
             health,
-            trouble,
+            io_error: trouble,
             calls,
-            syncs: metrics::latencies(),
+            sync_latency: metrics::latency_histogram(),
         }
     }
 
-    fn state(&self) -> RwLockReadGuard<'_, State> {
+    fn state(&self) -> RwLockReadGuard<'_, VolumeState> {
         self.state.read()
     }
 
-    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+    fn state_mut(&self) -> RwLockWriteGuard<'_, VolumeState> {
         self.state.write()
     }
 
-    fn calls(&self) -> MutexGuard<'_, Vec<(Arc<PoolPlace>, Instant)>> {
+    fn calls(&self) -> MutexGuard<'_, Vec<(Arc<IoSlot>, Instant)>> {
         self.calls.lock()
     }
 
-    fn failed(&self, reason: &str) -> EngineError {
-        EngineError::DiskFailed {
+    fn offline_error(&self, reason: &str) -> EngineError {
+        EngineError::VolumeOffline {
             path: self.path.clone(),
             reason: reason.to_owned(),
         }
     }
 
-    fn working(&self) -> Result<Arc<Working>, EngineError> {
+    fn online(&self) -> Result<Arc<OnlineVolume>, EngineError> {
         self.state()
-            .works
+            .online
             .as_ref()
             .map(Arc::clone)
-            .map_err(|reason| self.failed(reason))
+            .map_err(|reason| self.offline_error(reason))
     }
 
-    /// Checks that the disk was not taken out since `working` was obtained, not even for a moment.
-    fn check(&self, working: &Arc<Working>) -> Result<(), EngineError> {
-        match &self.state().works {
-            Ok(now) if Arc::ptr_eq(now, working) => Ok(()),
-            Ok(_) => Err(self.failed("it was away meanwhile")),
-            Err(reason) => Err(self.failed(reason)),
+    /// Checks that the volume has been online continuously since `online` was obtained.
+    fn check_online(&self, online: &Arc<OnlineVolume>) -> Result<(), EngineError> {
+        match &self.state().online {
+            Ok(now) if Arc::ptr_eq(now, online) => Ok(()),
+            Ok(_) => Err(self.offline_error("it was offline during the operation")),
+            Err(reason) => Err(self.offline_error(reason)),
         }
     }
 
-    /// Registers the work of this thread as waiting for the disk. To be called before checking the state of the disk:
-    /// [`Self::take_out`] then finds the work.
-    fn enter(&self) -> Call<'_> {
-        let place = PoolPlace::current();
+    /// Registers the current thread's job as a call on this volume. Call this before checking the
+    /// volume state, so that [`Self::take_offline`] cannot miss the job.
+    fn enter(&self) -> CallGuard<'_> {
+        let slot = IoSlot::current();
         self.calls()
-            .extend(place.clone().map(|place| (place, Instant::now())));
-        Call(self, place)
+            .extend(slot.clone().map(|slot| (slot, Instant::now())));
+        CallGuard(self, slot)
     }
 
-    /// Runs `work` on the disk. If the disk is taken out meanwhile, the waiting caller is told at once, and the result
-    /// does not count: chunks written after that are not in any inventory.
+    /// Runs `work` on the volume. If the volume goes offline meanwhile, the waiting caller fails
+    /// immediately and the result is discarded, because no chunk report includes chunks written
+    /// after that point.
     fn call<T>(
         &self,
-        working: &Arc<Working>,
+        online: &Arc<OnlineVolume>,
         work: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         let _call = self.enter();
-        self.check(working)?;
-        let done = self.watch(work());
-        self.check(working)?;
+        self.check_online(online)?;
+        let done = self.record_result(work());
+        self.check_online(online)?;
         done
     }
 
-    /// Uuid of the directory, or a temporary one if the directory could not be read yet.
+    /// Returns the uuid of the volume, or a temporary one if its identity file has not been read
+    /// yet.
     #[must_use]
     pub fn id(&self) -> Uuid {
         self.state().id
     }
 
-    /// Path of the directory.
+    /// Returns the path of the data directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// How long it takes to make a chunk durable, seconds.
+    /// Latency of making a chunk durable, in seconds.
     #[must_use]
-    pub fn syncs(&self) -> &Histogram {
-        &self.syncs
+    pub fn sync_latency(&self) -> &Histogram {
+        &self.sync_latency
     }
 
-    /// Why it was taken out; `None` while it works.
+    /// Returns the reason that the volume is offline, or `None` if it is online.
     #[must_use]
-    pub fn failure(&self) -> Option<String> {
-        self.state().works.as_ref().err().cloned()
+    pub fn offline_reason(&self) -> Option<String> {
+        self.state().online.as_ref().err().cloned()
     }
 
-    /// Chunks that were on it when it was taken out.
+    /// Returns the number of chunks that the volume had when it went offline.
     #[must_use]
-    pub fn lost(&self) -> u64 {
-        self.state().lost
+    pub fn lost_chunks(&self) -> u64 {
+        self.state().lost_chunks
     }
 
-    /// Runs `work` on the chunks of this disk, and records errors of the disk.
+    /// Runs `work` on the engine of this volume and records I/O errors.
     ///
     /// # Errors
-    /// Those of `work`, and [`EngineError::DiskFailed`] if the disk was taken out.
-    pub fn with<T>(
+    /// The error of `work`, or [`EngineError::VolumeOffline`].
+    pub fn with_engine<T>(
         &self,
-        work: impl FnOnce(&DiskEngine) -> Result<T, EngineError>,
+        work: impl FnOnce(&FileEngine) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let working = self.working()?;
-        self.call(&working, || work(&working.engine))
+        let online = self.online()?;
+        self.call(&online, || work(&online.engine))
     }
 
-    /// Records an error of the disk.
-    fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
-        if result.as_ref().is_err_and(EngineError::is_of_the_disk) {
-            self.health().error(Instant::now());
-            self.trouble.notify_one();
+    /// Counts an I/O error in `result` against the volume's health.
+    fn record_result<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+        if result.as_ref().is_err_and(EngineError::is_disk_error) {
+            self.health().record_error(Instant::now());
+            self.io_error.notify_one();
         }
         result
     }
 
-    fn health(&self) -> MutexGuard<'_, Health> {
+    fn health(&self) -> MutexGuard<'_, VolumeHealth> {
         self.health.lock()
     }
 
-    /// Waits for the next error of the disk.
-    pub async fn troubled(&self) {
-        self.trouble.notified().await;
+    /// Waits for the next I/O error on this volume.
+    pub async fn wait_for_io_error(&self) {
+        self.io_error.notified().await;
     }
 
-    /// Begins to write a chunk on it.
+    /// Starts writing a chunk.
     ///
     /// # Errors
-    /// As [`crate::engine::ChunkEngine::begin`].
+    /// See [`crate::engine::ChunkEngine::begin`].
     pub(super) fn begin(
         self: &Arc<Self>,
-        facts: ChunkFacts,
+        info: ChunkInfo,
     ) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        let working = self.working()?;
-        let inner = self.call(&working, || working.engine.begin(facts))?;
-        Ok(Box::new(Watched::new(inner, self, working)))
+        let online = self.online()?;
+        let inner = self.call(&online, || online.engine.begin(info))?;
+        Ok(Box::new(MonitoredHandle::new(inner, self, online)))
     }
 
-    /// Opens a chunk on it.
+    /// Opens a chunk.
     ///
     /// # Errors
-    /// As [`crate::engine::ChunkEngine::open`].
+    /// See [`crate::engine::ChunkEngine::open`].
     pub(super) fn open_chunk(
         self: &Arc<Self>,
         id: dfs_common::ChunkId,
     ) -> Result<Arc<dyn StoredChunk>, EngineError> {
-        let working = self.working()?;
-        let inner = self.call(&working, || working.engine.open(id))?;
-        Ok(Arc::new(Watched::new(inner, self, working)))
+        let online = self.online()?;
+        let inner = self.call(&online, || online.engine.open(id))?;
+        Ok(Arc::new(MonitoredHandle::new(inner, self, online)))
     }
 
-    /// Tests whether the disk works, or works again. With `write`, also writes to it. Blocks.
+    /// Probes the health of the volume, whether online or offline. If `write` is set, includes a
+    /// write test. Blocks.
     ///
     /// # Errors
-    /// What is wrong.
-    pub fn probe(&self, node: Uuid, write: bool) -> Result<(), Trouble> {
-        match self.working() {
-            Ok(working) => {
-                // First, because a full disk passes the other tests. Without this one, the node can list the chunks of
-                // the others.
-                if let Some(reason) = working.engine.unreadable() {
-                    return Err(Trouble::Gone(reason.to_owned()));
+    /// See [`ProbeError`].
+    pub fn probe(&self, node: Uuid, write: bool) -> Result<(), ProbeError> {
+        match self.online() {
+            Ok(online) => {
+                // Checked first, because a full disk passes the other tests. Taking this volume
+                // offline lets the node list the chunks of the others.
+                if let Some(reason) = online.engine.unreadable() {
+                    return Err(ProbeError::Permanent(reason.to_owned()));
                 }
-                // Does not take the lock of the directory: if the disk hangs, nobody else must wait for that lock.
+                // Avoid the `dir` mutex: a probe of a hung disk would hold it indefinitely.
                 data_dir::probe(&self.path, self.id(), write)?;
-                match working.engine.is_in_place() {
+                match online.engine.is_root_unchanged() {
                     Ok(true) => Ok(()),
-                    Ok(false) => Err(Trouble::Gone(
-                        "its directory of chunks was removed or exchanged".into(),
+                    Ok(false) => Err(ProbeError::Permanent(
+                        "its chunk directory was removed or replaced".into(),
                     )),
-                    Err(error) => Err(Trouble::of(&error)),
+                    Err(error) => Err(ProbeError::classify(&error)),
                 }
             }
-            // Nothing is written to a disk that was taken out before it is known to be the right one. Then it must take
-            // writes, because it could not be brought back without them, and each failed attempt delays the next one.
-            Err(_) => match self.is_there(node)? {
-                Some(disk) => data_dir::probe(&self.path, disk, write),
+            // Verify the identity of an offline volume before writing to it. The write test must
+            // pass too, because bringing the volume online writes, and each failed attempt delays
+            // the next.
+            Err(_) => match self.check_identity(node)? {
+                Some(volume) => data_dir::probe(&self.path, volume, write),
                 None => Ok(()),
             },
         }
     }
 
-    /// Checks that the directory is the one that was taken out. Returns its uuid, if it has one already.
-    fn is_there(&self, node: Uuid) -> Result<Option<Uuid>, Trouble> {
-        let stamp =
-            data_dir::identify(&self.path).map_err(|error| Trouble::Error(error.to_string()))?;
-        let Some(stamp) = stamp else {
-            let text = "it is empty now: start the node again to use it as a new disk";
-            return Err(Trouble::Gone(text.into()));
+    /// Checks that the directory still contains this volume. Returns its uuid, if it has one.
+    fn check_identity(&self, node: Uuid) -> Result<Option<Uuid>, ProbeError> {
+        let identity =
+            data_dir::identify(&self.path).map_err(|error| ProbeError::Transient(error.to_string()))?;
+        let Some(identity) = identity else {
+            let text = "it is empty: restart the node to use it as a new disk";
+            return Err(ProbeError::Permanent(text.into()));
         };
         let state = self.state();
-        let is_same = stamp.uuid == node && (!state.known || stamp.disk == Some(state.id));
+        let is_same = identity.uuid == node && (!state.id_known || identity.volume_id == Some(state.id));
         if is_same {
-            Ok(stamp.disk)
+            Ok(identity.volume_id)
         } else {
-            Err(Trouble::Gone("another disk is in its place".into()))
+            Err(ProbeError::Permanent("a different disk is mounted in its place".into()))
         }
     }
 
-    /// Whether someone has removed directories of chunks, as far as this was noticed since the last call.
-    pub fn was_reduced(&self) -> bool {
-        self.working()
-            .is_ok_and(|working| working.engine.was_reduced())
+    /// Returns whether chunk directories were found externally removed since the last call.
+    pub fn take_dirs_removed(&self) -> bool {
+        self.online()
+            .is_ok_and(|online| online.engine.take_dirs_removed())
     }
 
-    /// Checks that the directory is still the one that was taken into use. An unmounted disk leaves an empty directory
-    /// behind, where nothing must be written and no chunk counts as missing. Blocks.
+    /// Checks that the directory still contains this volume. Blocks.
+    ///
+    /// An unmounted disk leaves an empty mount point, where nothing may be written and no chunk may
+    /// be reported missing.
     ///
     /// # Errors
-    /// [`EngineError::DiskFailed`] with what is wrong.
-    pub fn must_be_there(&self) -> Result<(), EngineError> {
+    /// [`EngineError::VolumeOffline`] with the reason.
+    pub fn check_mounted(&self) -> Result<(), EngineError> {
         let _call = self.enter();
-        self.working()?;
+        self.online()?;
         match data_dir::probe(&self.path, self.id(), false) {
-            Ok(()) | Err(Trouble::Full | Trouble::Unknown) => Ok(()),
-            Err(Trouble::Gone(reason) | Trouble::Error(reason)) => Err(self.failed(&reason)),
+            Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive) => Ok(()),
+            Err(ProbeError::Permanent(reason) | ProbeError::Transient(reason)) => Err(self.offline_error(&reason)),
         }
     }
 
-    /// Evaluates the result of a probe, and returns what to do. A successful probe does not count while a call hangs.
-    pub fn judge(&self, probed: Result<(), Trouble>) -> Option<Verdict> {
-        self.judge_at(probed, Instant::now())
+    /// Evaluates a probe result and returns the action to take. A successful probe counts as failed
+    /// while a call is hung.
+    pub fn evaluate_probe(&self, probed: Result<(), ProbeError>) -> Option<HealthAction> {
+        self.evaluate_probe_at(probed, Instant::now())
     }
 
-    fn judge_at(&self, probed: Result<(), Trouble>, now: Instant) -> Option<Verdict> {
-        // Work may have waited for another disk before this one. While it uses several at once, progress on any of them
-        // counts, but it soon waits only for the one that hangs.
-        let idle = |place: &PoolPlace, since: Instant| {
-            now.saturating_duration_since(place.advanced().max(since))
+    fn evaluate_probe_at(&self, probed: Result<(), ProbeError>, now: Instant) -> Option<HealthAction> {
+        // A job may have waited for another volume before this one. While it uses several volumes
+        // at once, progress on any of them counts, but it soon waits only for the hung one.
+        let idle = |slot: &IoSlot, since: Instant| {
+            now.saturating_duration_since(slot.last_progress().max(since))
         };
         let hangs = self
             .calls()
             .iter()
-            .any(|(place, since)| idle(place, *since) >= HANGS_AFTER);
+            .any(|(slot, since)| idle(slot, *since) >= HUNG_CALL_TIMEOUT);
         let probed = match probed {
-            Ok(()) if hangs => Err(Trouble::Gone(format!(
-                "a part of it has not answered for {} s",
-                HANGS_AFTER.as_secs()
+            Ok(()) if hangs => Err(ProbeError::Permanent(format!(
+                "part of it has not responded for {} s",
+                HUNG_CALL_TIMEOUT.as_secs()
             ))),
             probed => probed,
         };
-        self.health().probed(probed, now)
+        self.health().evaluate_probe(probed, now)
     }
 
-    /// Notes that the disk could not be brought back.
-    pub fn stays_out(&self) {
-        self.health().stays_out(Instant::now());
+    /// Records a failed attempt to bring the volume online.
+    pub fn record_failed_recovery(&self) {
+        self.health().record_failed_recovery(Instant::now());
     }
 
-    /// Takes the disk out. From now on its chunks are not found, and nobody waits for it any longer.
-    pub fn take_out(&self, reason: &str) {
+    /// Takes the volume offline. Its chunks are no longer found, and calls in progress are
+    /// abandoned.
+    pub fn take_offline(&self, reason: &str) {
         let mut state = self.state_mut();
-        if let Ok(working) = &state.works {
-            state.lost = working.engine.counts().0;
-            state.works = Err(reason.to_owned());
+        if let Ok(online) = &state.online {
+            state.lost_chunks = online.engine.counts().0;
+            state.online = Err(reason.to_owned());
         }
         drop(state);
         self.calls()
             .drain(..)
-            .for_each(|(place, _)| place.abandon());
+            .for_each(|(slot, _)| slot.abandon());
     }
 
-    /// Takes the disk into use again, for the node `node`. Counts its chunks, so it blocks.
+    /// Brings the volume online for the node with uuid `node`. Blocks while counting chunks.
     ///
     /// # Errors
-    /// Why it cannot be used.
-    pub fn bring_back(
+    /// The volume is still unusable.
+    pub fn bring_online(
         &self,
         node: Uuid,
         name: &str,
-        membership: Option<Membership>,
+        membership: Option<NodeMembership>,
     ) -> Result<(), String> {
-        self.is_there(node)
+        self.check_identity(node)
             .map_err(|trouble| format!("{trouble:?}"))?;
-        let dir = Claim::take_present(&self.path)
-            .and_then(|claim| claim.into_dir(node, name, membership));
+        let dir = LockedDir::open(&self.path)
+            .and_then(|locked| locked.into_dir(node, name, membership));
         let dir = dir.map_err(|error| match error {
-            // A call that hangs keeps the lock. So a disk of which a part hangs does not come back again and again.
-            DataDirError::Locked { .. } => {
-                "an earlier call has not returned, or another process uses it".into()
+            // A hung call keeps the directory locked, which prevents a partially hung disk from
+            // flapping.
+            VolumeDirError::Locked { .. } => {
+                "an earlier call has not returned, or another process is using it".into()
             }
             error => error.to_string(),
         })?;
-        let id = dir.disk();
-        let working = Self::start(dir, self.limits).map_err(|error| error.to_string())?;
+        let id = dir.volume_id();
+        let online = Self::start(dir, self.limits).map_err(|error| error.to_string())?;
         let mut state = self.state_mut();
         state.id = id;
-        state.known = true;
-        state.works = Ok(Arc::new(working));
+        state.id_known = true;
+        state.online = Ok(Arc::new(online));
         Ok(())
     }
 
-    /// Adopts the membership that a registration returned, if the disk works. Blocks.
+    /// Saves the membership that a registration returned, if the volume is online. Blocks.
     ///
     /// # Errors
-    /// It contradicts the stamp, or the stamp cannot be written.
-    pub fn join(&self, membership: Membership) -> Result<(), DataDirError> {
+    /// The membership conflicts with the identity file, or the file cannot be written.
+    pub fn save_membership(&self, membership: NodeMembership) -> Result<(), VolumeDirError> {
         let _call = self.enter();
-        let Ok(working) = self.working() else {
+        let Ok(online) = self.online() else {
             return Ok(());
         };
-        let joined = working.dir.lock().join(membership);
-        if let Err(DataDirError::Io { .. }) = joined {
-            self.trouble.notify_one();
+        let joined = online.dir.lock().save_membership(membership);
+        if let Err(VolumeDirError::Io { .. }) = joined {
+            self.io_error.notify_one();
         }
         joined
     }
 
-    /// Saves the addresses of the metadata nodes, if the disk works. Blocks.
+    /// Saves the addresses of the metadata nodes, if the volume is online. Blocks.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn remember_metadata(&self, addresses: &[String]) -> Result<(), DataDirError> {
+    /// The file cannot be written.
+    pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), VolumeDirError> {
         let _call = self.enter();
-        // The configured addresses are known too, and missing disks are handled elsewhere.
-        if self.must_be_there().is_err() {
+        // The addresses are only a hint, and the volume monitor handles missing disks.
+        if self.check_mounted().is_err() {
             return Ok(());
         }
-        data_dir::remember_metadata(&self.path, addresses)
+        data_dir::save_meta_addresses(&self.path, addresses)
     }
 }
 
-/// A writer or an open chunk whose errors count against its disk.
-struct Watched<T: Send + 'static> {
-    /// `None` only after finishing, or while this is being dropped.
+/// A chunk writer or open chunk whose I/O errors count against its volume.
+struct MonitoredHandle<T: Send + 'static> {
+    /// `None` only after `finish` or during drop.
     inner: Option<T>,
-    disk: Arc<Disk>,
-    working: Arc<Working>,
+    volume: Arc<Volume>,
+    online: Arc<OnlineVolume>,
 }
 
-impl<T: Send + 'static> Watched<T> {
-    fn new(inner: T, disk: &Arc<Disk>, working: Arc<Working>) -> Self {
+impl<T: Send + 'static> MonitoredHandle<T> {
+    fn new(inner: T, volume: &Arc<Volume>, online: Arc<OnlineVolume>) -> Self {
         Self {
             inner: Some(inner),
-            disk: disk.clone(),
-            working,
+            volume: volume.clone(),
+            online,
         }
     }
 }
 
-impl<T: Send + 'static> Drop for Watched<T> {
-    /// Cleaning up is disk work like any other: closing a file that was deleted meanwhile frees its blocks.
+impl<T: Send + 'static> Drop for MonitoredHandle<T> {
+    /// Dropping `inner` is disk I/O: closing a deleted file frees its blocks.
     fn drop(&mut self) {
         // Declared first, so that it is dropped after `inner`.
-        let call = self.disk.enter();
+        let call = self.volume.enter();
         let Some(inner) = self.inner.take() else {
             return;
         };
-        // The disk may hang. A thread of the pool is released when the disk is taken out, but not if it is out already.
-        // A thread of the runtime must never wait, because everything else would wait with it.
-        let must_not_wait = call.1.is_none() || self.disk.check(&self.working).is_err();
+        // The disk may hang. A pool job is abandoned when the volume goes offline, but not if it is
+        // already offline. A runtime thread must never block.
+        let must_not_wait = call.1.is_none() || self.volume.check_online(&self.online).is_err();
         if must_not_wait && Handle::try_current().is_ok() {
-            drop(machine::spawn_blocking(move || drop(inner)));
+            drop(sim_hooks::spawn_blocking(move || drop(inner)));
         }
     }
 }
 
-const HELD: &str = "it is there until it is dropped or finished";
+const PRESENT: &str = "present until dropped or finished";
 
-impl ChunkWriter for Watched<Box<dyn ChunkWriter>> {
+impl ChunkWriter for MonitoredHandle<Box<dyn ChunkWriter>> {
     fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
         let Self {
             inner,
-            disk,
-            working,
+            volume,
+            online,
         } = self;
-        disk.call(working, || inner.as_mut().expect(HELD).append(pieces))
+        volume.call(online, || inner.as_mut().expect(PRESENT).append(pieces))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Finished, EngineError> {
+    fn finish(mut self: Box<Self>) -> Result<WriteOutcome, EngineError> {
         let Self {
             inner,
-            disk,
-            working,
+            volume,
+            online,
         } = &mut *self;
-        // `inner` is taken only if the disk is in use. Otherwise it is cleaned up like an abandoned write.
+        // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
+        // write.
         let began = Instant::now();
-        let finished = disk.call(working, || inner.take().expect(HELD).finish())?;
-        disk.syncs.observe(began.elapsed().as_secs_f64());
+        let finished = volume.call(online, || inner.take().expect(PRESENT).finish())?;
+        volume.sync_latency.observe(began.elapsed().as_secs_f64());
         Ok(finished)
     }
 }
 
-impl StoredChunk for Watched<Arc<dyn StoredChunk>> {
-    fn facts(&self) -> &ChunkFacts {
-        self.inner.as_ref().expect(HELD).facts()
+impl StoredChunk for MonitoredHandle<Arc<dyn StoredChunk>> {
+    fn info(&self) -> &ChunkInfo {
+        self.inner.as_ref().expect(PRESENT).info()
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        self.disk.call(&self.working, || {
-            self.inner.as_ref().expect(HELD).read_at(buffer, offset)
+        self.volume.call(&self.online, || {
+            self.inner.as_ref().expect(PRESENT).read_at(buffer, offset)
         })
     }
 }
@@ -526,41 +538,41 @@ mod tests {
     use dfs_common::ChunkId;
 
     use super::*;
-    use crate::{data_dirs::DataDirs, pool::DiskPool};
+    use crate::{data_dirs::NodeDirs, pool::IoPool};
 
     #[tokio::test]
-    async fn a_long_call_does_not_hang_while_it_makes_progress() {
+    async fn call_that_makes_progress_is_not_hung() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
             .expect("opens")
             .dirs
             .remove(0);
-        let disk = Arc::new(Disk::open(
+        let volume = Arc::new(Volume::open(
             path,
             opened,
-            Limits {
+            VolumeLimits {
                 share: 1,
-                ..Limits::default()
+                ..VolumeLimits::default()
             },
         ));
         let chunks = dir.path().join("chunks/00/00");
         fs::create_dir_all(&chunks).expect("mkdir");
         fs::write(chunks.join(format!("{}.chunk", "00".repeat(32))), "damaged").expect("writes");
-        let listed = disk.clone();
+        let listed = volume.clone();
         let work = move || {
-            let judge = |now| [listed.judge_at(Ok(()), now), listed.judge_at(Ok(()), now)];
-            listed.with(|engine| {
-                let late = Instant::now() + HANGS_AFTER;
+            let evaluate_probe = |now| [listed.evaluate_probe_at(Ok(()), now), listed.evaluate_probe_at(Ok(()), now)];
+            listed.with_engine(|engine| {
+                let late = Instant::now() + HUNG_CALL_TIMEOUT;
                 assert_eq!(engine.list(None, 10)?.damaged.len(), 1, "a file was opened");
-                assert_eq!(judge(late), [None, None], "the disk has answered since");
+                assert_eq!(evaluate_probe(late), [None, None], "the call has made progress since");
                 assert!(matches!(
-                    judge(Instant::now() + HANGS_AFTER),
-                    [None, Some(Verdict::TakeOut(_))]
+                    evaluate_probe(Instant::now() + HUNG_CALL_TIMEOUT),
+                    [None, Some(HealthAction::TakeOffline(_))]
                 ));
                 Ok(())
             })
         };
-        DiskPool::new(1)
+        IoPool::new(1)
             .run(work)
             .await
             .expect("no panic")
@@ -568,82 +580,82 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_hangs_takes_the_disk_out_although_probes_succeed() {
+    async fn hung_call_takes_volume_offline_despite_good_probes() {
         let dir = tempfile::tempdir().expect("tmp");
-        let DataDirs { uuid, dirs, .. } =
-            DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let NodeDirs { uuid, dirs, .. } =
+            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
         let (path, opened) = dirs.into_iter().next().expect("one");
-        let disk = Arc::new(Disk::open(
+        let volume = Arc::new(Volume::open(
             path,
             opened,
-            Limits {
+            VolumeLimits {
                 share: 1,
-                ..Limits::default()
+                ..VolumeLimits::default()
             },
         ));
         let (begun, begins) = tokio::sync::oneshot::channel();
         let (release, hangs) = std::sync::mpsc::channel::<()>();
-        let pool = DiskPool::new(1);
-        let called = disk.clone();
+        let pool = IoPool::new(1);
+        let called = volume.clone();
         let call = tokio::spawn(async move {
             let hang = move || {
-                called.with(|_| {
-                    begun.send(()).expect("somebody waits");
+                called.with_engine(|_| {
+                    begun.send(()).expect("the receiver is alive");
                     hangs.recv().expect_err("released by the end of the test");
                     Ok(())
                 })
             };
             pool.run(hang).await
         });
-        begins.await.expect("it runs");
-        let later = Instant::now() + HANGS_AFTER;
+        begins.await.expect("the call started");
+        let later = Instant::now() + HUNG_CALL_TIMEOUT;
         assert_eq!(
-            (disk.judge(Ok(())), disk.judge(Ok(()))),
+            (volume.evaluate_probe(Ok(())), volume.evaluate_probe(Ok(()))),
             (None, None),
-            "it may be slow"
+            "the call may just be slow"
         );
-        assert_eq!(disk.judge_at(Ok(()), later), None);
-        let Some(Verdict::TakeOut(reason)) = disk.judge_at(Ok(()), later) else {
-            panic!("it hangs")
+        assert_eq!(volume.evaluate_probe_at(Ok(()), later), None);
+        let Some(HealthAction::TakeOffline(reason)) = volume.evaluate_probe_at(Ok(()), later) else {
+            panic!("the hung call must take the volume offline")
         };
-        disk.take_out(&reason);
+        volume.take_offline(&reason);
         call.await
             .expect("no panic")
-            .expect_err("the caller was told");
-        let refused = disk
-            .bring_back(uuid, "storage-1", None)
-            .expect_err("it still hangs");
+            .expect_err("the call was abandoned");
+        let refused = volume
+            .bring_online(uuid, "storage-1", None)
+            .expect_err("the call is still hung");
         assert!(refused.contains("has not returned"), "{refused}");
         drop(release);
     }
 
     #[test]
-    fn a_deleted_chunk_is_not_closed_on_a_thread_of_the_runtime() {
+    fn deleted_chunk_is_not_closed_on_runtime_thread() {
         let dir = tempfile::tempdir().expect("tmp");
-        let (path, opened) = DataDirs::open(&[dir.path().to_owned()], "storage-1")
+        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
             .expect("opens")
             .dirs
             .remove(0);
-        let disk = Arc::new(Disk::open(
+        let volume = Arc::new(Volume::open(
             path,
             opened,
-            Limits {
+            VolumeLimits {
                 share: 1,
-                ..Limits::default()
+                ..VolumeLimits::default()
             },
         ));
-        let facts = ChunkFacts::of(ChunkId([1; 32]), b"x");
-        let mut writer = disk.begin(facts.clone()).expect("begins");
+        let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
+        let mut writer = volume.begin(info.clone()).expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
         writer.finish().expect("finishes");
-        let chunk = disk.open_chunk(facts.id).expect("opens");
+        let chunk = volume.open_chunk(info.id).expect("opens");
         assert!(
-            disk.with(|engine| engine.delete(facts.id))
+            volume.with_engine(|engine| engine.delete(info.id))
                 .expect("deletes")
         );
         let is_open = || {
             let mut files = fs::read_dir("/proc/self/fd").expect("list").flatten();
-            let name = facts.id.to_string();
+            let name = info.id.to_string();
             files.any(|fd| {
                 fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains(&name))
             })
@@ -653,40 +665,41 @@ mod tests {
             .build()
             .expect("builds");
         runtime.block_on(async {
-            // The only thread for blocking work is busy, so the file stays open unless this thread closes it.
+            // The only blocking thread is busy, so the file stays open unless this thread closes
+            // it.
             let (release, busy) = std::sync::mpsc::channel::<()>();
-            let working = tokio::task::spawn_blocking(move || busy.recv());
+            let online = tokio::task::spawn_blocking(move || busy.recv());
             drop(chunk);
             assert!(is_open());
-            release.send(()).expect("it waits");
-            working.await.expect("no panic").expect("released");
+            release.send(()).expect("the receiver is alive");
+            online.await.expect("no panic").expect("released");
             tokio::task::spawn_blocking(|| ())
                 .await
-                .expect("the one after it");
+                .expect("runs after the close");
             assert!(!is_open());
         });
     }
 
     #[test]
-    fn a_disk_that_was_taken_out_is_not_well_before_it_takes_writes() {
+    fn offline_volume_must_pass_write_probe() {
         let dir = tempfile::tempdir().expect("tmp");
-        let DataDirs { uuid, dirs, .. } =
-            DataDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let NodeDirs { uuid, dirs, .. } =
+            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
         let (path, opened) = dirs.into_iter().next().expect("one");
-        let disk = Disk::open(
+        let volume = Volume::open(
             path,
             opened,
-            Limits {
+            VolumeLimits {
                 share: 1,
-                ..Limits::default()
+                ..VolumeLimits::default()
             },
         );
-        disk.take_out("read-only");
-        assert_eq!(disk.probe(uuid, true), Ok(()));
-        // A directory in the place of its file makes the test write fail.
+        volume.take_offline("read-only");
+        assert_eq!(volume.probe(uuid, true), Ok(()));
+        // A directory at the path of the probe file makes the write test fail.
         let probe = dir.path().join("PROBE");
-        fs::remove_file(&probe).expect("it was written");
+        fs::remove_file(&probe).expect("the probe file exists");
         fs::create_dir(&probe).expect("mkdir");
-        assert!(disk.probe(uuid, true).is_err());
+        assert!(volume.probe(uuid, true).is_err());
     }
 }

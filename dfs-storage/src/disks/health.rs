@@ -1,81 +1,81 @@
-//! Decides when a disk is taken out and when it comes back. Pure: the caller passes the time.
+//! The health state machine of a volume. Pure: the caller passes the time.
 //!
 //! ```text
-//!             missing, replaced or read-only: two probes in a row
-//!   Working ──every probe fails for TOLERANCE ──────────────────────────────► Out
-//!      ▲      errors in BAD_WINDOWS windows although probes succeed            │
-//!      └────────────── probes succeed for STEADY, after the hold ──────────────┘
+//!            missing, replaced or read-only in two consecutive probes
+//!   Online ──every probe fails for TOLERANCE ─────────────────────────► Offline
+//!     ▲      errors in BAD_WINDOWS windows although probes succeed        │
+//!     └───────── probes succeed for STEADY, after the hold-down ──────────┘
 //! ```
 //!
-//! A single error proves nothing: a loose cable, a path that fails over or a full queue cause errors that pass.
-//! Conditions that never pass by themselves are treated separately. A disk that is taken out repeatedly stays out
-//! longer each time.
+//! A loose cable, a path failover or a full queue cause transient errors, so a single error is
+//! tolerated. Permanent conditions are acted on sooner. The hold-down time doubles each time the
+//! volume fails.
 
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::data_dir::Trouble;
+use crate::data_dir::ProbeError;
 
-/// Consecutive probes that must find a disk missing.
-const GONE_PROBES: u32 = 2;
-/// How long all probes must fail. This is longer than a path takes to fail over, and longer than the disk trouble in
-/// the simulation.
+/// Consecutive probes that must report a permanent failure.
+const PERMANENT_PROBES: u32 = 2;
+/// How long all probes must fail. Longer than a path failover and than the disk faults that the
+/// simulation injects.
 const TOLERANCE: Duration = Duration::from_secs(10);
-/// Number of probes that must fail in this time.
+/// Minimum number of failed probes during `TOLERANCE`.
 const FAILED_PROBES: u32 = 5;
 /// Errors are counted in windows of this length.
 const WINDOW: Duration = Duration::from_secs(10);
-/// A disk that had errors in this many of the last `WINDOWS` windows is taken out even if its probes succeed: half of
-/// five minutes.
+/// A volume with errors in this many of the last `WINDOWS` windows (half of five minutes) goes
+/// offline even if its probes succeed.
 const BAD_WINDOWS: usize = 15;
 const WINDOWS: u32 = 30;
-/// How long probes must succeed before a disk comes back.
+/// How long probes must succeed before a volume comes back online.
 const STEADY: Duration = Duration::from_secs(5);
-/// Shortest and longest time that a disk stays out. The time doubles with each failure.
-const HOLD: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
-/// After this time in use, the hold starts at its shortest again.
-const FORGIVEN: Duration = Duration::from_secs(24 * 3600);
+/// Minimum and maximum hold-down time of an offline volume. It doubles with each failure.
+const HOLD_DOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+/// The hold-down time is reset after the volume has been online for this long.
+const HOLD_DOWN_RESET: Duration = Duration::from_secs(24 * 3600);
 
-/// What to do with a disk.
+/// A state change that the caller must apply to a volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// Take it out, for this reason.
-    TakeOut(String),
-    /// Bring it back.
-    BringBack,
+pub enum HealthAction {
+    /// Take the volume offline, for the given reason.
+    TakeOffline(String),
+    /// Bring the volume online.
+    BringOnline,
 }
 
-/// What is known of the health of a disk.
+/// Recent probe results and errors of a volume.
 #[derive(Debug)]
-pub(super) struct Health {
-    works: bool,
+pub(super) struct VolumeHealth {
+    online: bool,
     since: Instant,
-    hold: Duration,
-    /// Start of the current series of successful probes, or of failed ones and their number.
-    well_since: Option<Instant>,
-    bad_since: Option<Instant>,
-    bad_probes: u32,
-    gone_probes: u32,
+    hold_down: Duration,
+    /// Start of the current run of successful probes.
+    healthy_since: Option<Instant>,
+    failing_since: Option<Instant>,
+    failed_probes: u32,
+    permanent_probes: u32,
     windows: VecDeque<Instant>,
 }
 
-impl Health {
-    pub(super) fn new(works: bool, now: Instant) -> Self {
+impl VolumeHealth {
+    pub(super) fn new(online: bool, now: Instant) -> Self {
         Self {
-            works,
+            online,
             since: now,
-            hold: HOLD.0,
-            well_since: None,
-            bad_since: None,
-            bad_probes: 0,
-            gone_probes: 0,
+            hold_down: HOLD_DOWN.0,
+            healthy_since: None,
+            failing_since: None,
+            failed_probes: 0,
+            permanent_probes: 0,
             windows: VecDeque::new(),
         }
     }
 
-    /// Records an error that occurred during other work.
-    pub(super) fn error(&mut self, now: Instant) {
+    /// Records an I/O error outside of a probe.
+    pub(super) fn record_error(&mut self, now: Instant) {
         if self
             .windows
             .back()
@@ -92,67 +92,68 @@ impl Health {
         }
     }
 
-    /// Evaluates a probe. Each verdict is returned only once: the caller must carry it out before the next probe.
-    pub(super) fn probed(&mut self, probed: Result<(), Trouble>, now: Instant) -> Option<Verdict> {
+    /// Evaluates a probe result. Each action is returned only once, so the caller must apply it
+    /// before the next probe.
+    pub(super) fn evaluate_probe(&mut self, probed: Result<(), ProbeError>, now: Instant) -> Option<HealthAction> {
         match probed {
-            Ok(()) | Err(Trouble::Full) => self.went_well(now),
-            Err(Trouble::Unknown) => None,
-            Err(Trouble::Gone(reason)) => {
-                self.gone_probes += 1;
-                self.went_badly(now, reason)
+            Ok(()) | Err(ProbeError::Full) => self.on_success(now),
+            Err(ProbeError::Inconclusive) => None,
+            Err(ProbeError::Permanent(reason)) => {
+                self.permanent_probes += 1;
+                self.on_failure(now, reason)
             }
-            Err(Trouble::Error(reason)) => {
-                self.gone_probes = 0;
-                self.went_badly(now, reason)
+            Err(ProbeError::Transient(reason)) => {
+                self.permanent_probes = 0;
+                self.on_failure(now, reason)
             }
         }
     }
 
-    fn went_well(&mut self, now: Instant) -> Option<Verdict> {
-        self.bad_since = None;
-        self.bad_probes = 0;
-        self.gone_probes = 0;
-        let well_since = *self.well_since.get_or_insert(now);
-        if self.works {
-            if now.saturating_duration_since(self.since) >= FORGIVEN {
-                self.hold = HOLD.0;
+    fn on_success(&mut self, now: Instant) -> Option<HealthAction> {
+        self.failing_since = None;
+        self.failed_probes = 0;
+        self.permanent_probes = 0;
+        let healthy_since = *self.healthy_since.get_or_insert(now);
+        if self.online {
+            if now.saturating_duration_since(self.since) >= HOLD_DOWN_RESET {
+                self.hold_down = HOLD_DOWN.0;
             }
             let too_many = self.windows.len() >= BAD_WINDOWS;
-            return too_many.then(|| self.out(now, "it keeps returning errors".into()));
+            return too_many.then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
         }
-        let is_steady = now.saturating_duration_since(well_since) >= STEADY;
-        let is_held = now.saturating_duration_since(self.since) < self.hold;
+        let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
+        let is_held = now.saturating_duration_since(self.since) < self.hold_down;
         (is_steady && !is_held).then(|| {
-            (self.works, self.since, self.hold) = (true, now, (self.hold * 2).min(HOLD.1));
-            Verdict::BringBack
+            (self.online, self.since, self.hold_down) = (true, now, (self.hold_down * 2).min(HOLD_DOWN.1));
+            HealthAction::BringOnline
         })
     }
 
-    fn went_badly(&mut self, now: Instant, reason: String) -> Option<Verdict> {
-        self.well_since = None;
-        self.bad_probes += 1;
-        let bad_since = *self.bad_since.get_or_insert(now);
-        if !self.works {
+    fn on_failure(&mut self, now: Instant, reason: String) -> Option<HealthAction> {
+        self.healthy_since = None;
+        self.failed_probes += 1;
+        let failing_since = *self.failing_since.get_or_insert(now);
+        if !self.online {
             return None;
         }
-        let lasted = now.saturating_duration_since(bad_since) >= TOLERANCE
-            && self.bad_probes >= FAILED_PROBES;
-        (self.gone_probes >= GONE_PROBES || lasted).then(|| self.out(now, reason))
+        let lasted = now.saturating_duration_since(failing_since) >= TOLERANCE
+            && self.failed_probes >= FAILED_PROBES;
+        (self.permanent_probes >= PERMANENT_PROBES || lasted).then(|| self.go_offline(now, reason))
     }
 
-    fn out(&mut self, now: Instant, reason: String) -> Verdict {
-        self.works = false;
+    fn go_offline(&mut self, now: Instant, reason: String) -> HealthAction {
+        self.online = false;
         self.since = now;
-        self.well_since = None;
+        self.healthy_since = None;
         self.windows.clear();
-        Verdict::TakeOut(reason)
+        HealthAction::TakeOffline(reason)
     }
 
-    /// Notes that the disk could not be brought back.
-    pub(super) fn stays_out(&mut self, now: Instant) {
-        self.works = false;
+    /// Records a failed attempt to bring the volume online.
+    pub(super) fn record_failed_recovery(&mut self, now: Instant) {
+        self.online = false;
         self.since = now;
-        self.well_since = None;
+        self.healthy_since = None;
     }
 }
 
@@ -162,82 +163,82 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn error() -> Result<(), Trouble> {
-        Err(Trouble::Error("EIO".into()))
+    fn error() -> Result<(), ProbeError> {
+        Err(ProbeError::Transient("EIO".into()))
     }
 
-    fn gone() -> Result<(), Trouble> {
-        Err(Trouble::Gone("read-only".into()))
+    fn gone() -> Result<(), ProbeError> {
+        Err(ProbeError::Permanent("read-only".into()))
     }
 
     #[test]
-    fn one_error_condemns_nothing_and_lasting_ones_do() {
+    fn only_persistent_errors_take_volume_offline() {
         let start = Instant::now();
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         for second in 0..9 {
-            health.error(start + SECOND * second);
-            assert_eq!(health.probed(error(), start + SECOND * second), None);
+            health.record_error(start + SECOND * second);
+            assert_eq!(health.evaluate_probe(error(), start + SECOND * second), None);
         }
         assert_eq!(
-            health.probed(Ok(()), start + SECOND * 9),
+            health.evaluate_probe(Ok(()), start + SECOND * 9),
             None,
-            "it has passed"
+            "the error was transient"
         );
         let again = start + SECOND * 20;
-        let verdicts: Vec<_> = (0..12)
-            .map(|second| health.probed(error(), again + SECOND * second))
+        let actions: Vec<_> = (0..12)
+            .map(|second| health.evaluate_probe(error(), again + SECOND * second))
             .collect();
-        assert_eq!(verdicts.iter().position(Option::is_some), Some(10));
-        assert_eq!(verdicts[10], Some(Verdict::TakeOut("EIO".into())));
-        assert_eq!(verdicts[11], None, "once");
+        assert_eq!(actions.iter().position(Option::is_some), Some(10));
+        assert_eq!(actions[10], Some(HealthAction::TakeOffline("EIO".into())));
+        assert_eq!(actions[11], None, "once");
     }
 
     #[test]
-    fn few_probes_over_a_long_time_are_not_enough() {
+    fn few_failed_probes_are_tolerated() {
         let start = Instant::now();
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         for n in 0..FAILED_PROBES - 1 {
-            assert_eq!(health.probed(error(), start + SECOND * 60 * n), None);
+            assert_eq!(health.evaluate_probe(error(), start + SECOND * 60 * n), None);
         }
     }
 
     #[test]
-    fn what_does_not_pass_by_itself_is_out_at_the_second_look_and_full_is_no_failure() {
+    fn permanent_error_needs_two_probes_and_full_disk_is_healthy() {
         let start = Instant::now();
-        let mut health = Health::new(true, start);
-        assert_eq!(health.probed(gone(), start), None);
+        let mut health = VolumeHealth::new(true, start);
+        assert_eq!(health.evaluate_probe(gone(), start), None);
         assert_eq!(
-            health.probed(gone(), start + SECOND),
-            Some(Verdict::TakeOut("read-only".into()))
+            health.evaluate_probe(gone(), start + SECOND),
+            Some(HealthAction::TakeOffline("read-only".into()))
         );
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         for second in 0..100 {
             assert_eq!(
-                health.probed(Err(Trouble::Full), start + SECOND * second),
+                health.evaluate_probe(Err(ProbeError::Full), start + SECOND * second),
                 None
             );
             assert_eq!(
-                health.probed(Err(Trouble::Unknown), start + SECOND * second),
+                health.evaluate_probe(Err(ProbeError::Inconclusive), start + SECOND * second),
                 None
             );
         }
     }
 
     #[test]
-    fn it_comes_back_when_it_is_steady_and_later_each_time() {
+    fn hold_down_doubles_with_each_failure() {
         let start = Instant::now();
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         let mut now = start;
         let mut outs = Vec::new();
         for _ in 0..3 {
-            assert_eq!(health.probed(gone(), now), None);
+            assert_eq!(health.evaluate_probe(gone(), now), None);
             now += SECOND;
             assert!(matches!(
-                health.probed(gone(), now),
-                Some(Verdict::TakeOut(_))
+                health.evaluate_probe(gone(), now),
+                Some(HealthAction::TakeOffline(_))
             ));
             let out = now;
-            while health.probed(Ok(()), now) != Some(Verdict::BringBack) {
+            while health.evaluate_probe(Ok(()), now) != Some(HealthAction::BringOnline) {
                 now += SECOND;
             }
             outs.push((now - out).as_secs());
@@ -247,26 +248,26 @@ mod tests {
     }
 
     #[test]
-    fn errors_that_go_on_while_probes_go_well_are_too_many_at_some_time() {
+    fn frequent_errors_take_volume_offline_despite_good_probes() {
         let start = Instant::now();
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         let mut out = None;
         for second in 0..400_u32 {
             let now = start + SECOND * second;
             if second % 10 == 0 {
-                health.error(now);
+                health.record_error(now);
             }
-            if health.probed(Ok(()), now).is_some() {
+            if health.evaluate_probe(Ok(()), now).is_some() {
                 out = Some(second);
                 break;
             }
         }
         assert_eq!(out, Some(140));
         // Occasional errors are tolerated.
-        let mut health = Health::new(true, start);
+        let mut health = VolumeHealth::new(true, start);
         for minute in 0..300_u32 {
-            health.error(start + SECOND * 60 * minute);
-            assert_eq!(health.probed(Ok(()), start + SECOND * 60 * minute), None);
+            health.record_error(start + SECOND * 60 * minute);
+            assert_eq!(health.evaluate_probe(Ok(()), start + SECOND * 60 * minute), None);
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Direct writes, which bypass the page cache.
+//! Direct I/O for chunk writes.
 //!
-//! The bytes of a large chunk are written with `O_DIRECT`. They are rarely read back soon, because the client that
-//! wrote them has them in its own cache. Allocating pages for them, writing these out and evicting others costs more
-//! than the copy made here: measured, a third of all CPU time of a write. Bytes that do not fill a whole block (the end
-//! of the last piece, and the footer) are kept back and written through the cache at the end.
+//! Large chunks are written with `O_DIRECT`. They are rarely read back soon, because the writing
+//! client caches them, and page allocation, write-back and eviction cost more than the copy made
+//! here (measured: a third of the CPU time of a write). The unaligned end of the data and the
+//! footer are written through the page cache.
 
 use std::{
     fs::{File, OpenOptions},
@@ -19,31 +19,32 @@ use bytes::Bytes;
 use memmap2::{Advice, MmapMut};
 use parking_lot::{Condvar, Mutex};
 
-/// Alignment of addresses, offsets and lengths: a multiple of what any disk in use requires.
+/// Alignment of addresses, offsets and lengths; a multiple of every common logical block size.
 const ALIGN: usize = 4096;
-/// Most bytes in one write. With small writes, a disk reaches only half of its throughput.
+/// Maximum size of one write. Small writes reach only half of a disk's throughput.
 const BUFFER_BYTES: usize = 4 << 20;
-/// Most buffers in use, 32 MiB in total. More simultaneous writes do not make a disk faster.
+/// Maximum number of buffers (32 MiB in total). More concurrent writes do not increase throughput.
 const BUFFERS_MAX: usize = 8;
-/// Smaller chunks go through the page cache: small files are often read soon, and most of their cost lies elsewhere.
+/// Smaller chunks go through the page cache: small files are often read soon, and their cost is
+/// dominated by per-file overhead.
 pub(super) const DIRECT_BYTES_MIN: u32 = 128 << 10;
 
 /// Size of a huge page on x86-64, and on ARM with pages of 4 KiB.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// A buffer for direct writes, in huge pages if the kernel has some.
+/// A buffer for direct writes, backed by huge pages if available.
 ///
-/// A disk takes a limited number of separate pieces of memory at once. With pages of 4 KiB, a single megabyte can fill
-/// the whole queue of a virtual disk, which then works on one request at a time.
-pub(super) struct Buffer(MmapMut);
+/// A disk accepts a limited number of scatter-gather segments. With 4 KiB pages, one megabyte can
+/// fill the queue of a virtual disk, which then processes one request at a time.
+pub(super) struct AlignedBuffer(MmapMut);
 
-impl Buffer {
+impl AlignedBuffer {
     fn new() -> io::Result<Self> {
-        // Older kernels do not align a mapping to huge pages. What lies outside of the aligned part is never touched,
-        // so it takes no memory.
+        // Older kernels do not align mappings to huge pages. The padding is never touched, so it
+        // uses no memory.
         let memory = MmapMut::map_anon(BUFFER_BYTES + HUGE_PAGE_BYTES)?;
         if let Err(error) = memory.advise(Advice::HugePage) {
-            tracing::debug!(%error, "no huge pages for direct writes");
+            tracing::debug!(%error, "huge pages are unavailable for direct writes");
         }
         Ok(Self(memory))
     }
@@ -54,55 +55,56 @@ impl Buffer {
     }
 }
 
-/// Buffers that are reused, so that writers do not need fresh memory.
+/// A bounded pool of reusable buffers for direct writes.
 #[derive(Default)]
-pub(super) struct Buffers {
-    state: Mutex<State>,
+pub(super) struct AlignedBufferPool {
+    state: Mutex<PoolState>,
     returned: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    made: usize,
-    free: Vec<Buffer>,
+struct PoolState {
+    allocated: usize,
+    free: Vec<AlignedBuffer>,
 }
 
-impl std::fmt::Debug for Buffers {
+impl std::fmt::Debug for AlignedBufferPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Buffers")
     }
 }
 
-impl Buffers {
-    /// Takes a buffer, and waits if all are in use. Each one is held for a single write.
-    fn take(&self) -> io::Result<Lent<'_>> {
+impl AlignedBufferPool {
+    /// Takes a buffer, blocking while all are in use. A buffer is held for a single write.
+    fn take(&self) -> io::Result<PooledBuffer<'_>> {
         let mut state = self.state.lock();
-        let none = |state: &mut State| state.free.is_empty() && state.made == BUFFERS_MAX;
+        let none = |state: &mut PoolState| state.free.is_empty() && state.allocated == BUFFERS_MAX;
         self.returned.wait_while(&mut state, none);
         if state.free.is_empty() {
-            state.free.push(Buffer::new()?);
-            state.made += 1;
+            state.free.push(AlignedBuffer::new()?);
+            state.allocated += 1;
         }
-        Ok(Lent {
+        Ok(PooledBuffer {
             buffers: self,
             buffer: state.free.pop(),
         })
     }
 }
 
-/// A buffer that is returned when this is dropped, even by a panic: if buffers were lost, writers would wait forever.
-struct Lent<'a> {
-    buffers: &'a Buffers,
-    buffer: Option<Buffer>,
+/// Returns its buffer to the pool on drop, including during a panic: a leaked buffer would block
+/// writers forever.
+struct PooledBuffer<'a> {
+    buffers: &'a AlignedBufferPool,
+    buffer: Option<AlignedBuffer>,
 }
 
-impl Lent<'_> {
+impl PooledBuffer<'_> {
     fn bytes(&mut self) -> &mut [u8] {
         self.buffer.as_mut().expect("taken only by drop").bytes()
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for PooledBuffer<'_> {
     fn drop(&mut self) {
         let mut state = self.buffers.state.lock();
         state.free.extend(self.buffer.take());
@@ -111,11 +113,11 @@ impl Drop for Lent<'_> {
     }
 }
 
-/// Creates a file for direct writes; `None` if the file system does not support them (tmpfs of old kernels, some
-/// network file systems).
+/// Creates a file for direct writes. Returns `None` if the file system does not support `O_DIRECT`
+/// (tmpfs on old kernels, some network file systems).
 ///
 /// # Errors
-/// The file cannot be created for another reason.
+/// Any other failure to create the file.
 pub(super) fn create(path: &Path) -> io::Result<Option<File>> {
     match OpenOptions::new()
         .write(true)
@@ -125,7 +127,7 @@ pub(super) fn create(path: &Path) -> io::Result<Option<File>> {
     {
         Ok(file) => Ok(Some(file)),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)) => {
-            // Some file systems create the file and then refuse the flag.
+            // Some file systems create the file before rejecting the flag.
             match std::fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(None),
@@ -135,24 +137,24 @@ pub(super) fn create(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// The write position in a file, and the last bytes, which do not fill a block yet.
+/// The write offset in a file, and the buffered data that does not fill a block yet.
 #[derive(Debug, Default)]
-pub(super) struct Tail {
+pub(super) struct DirectWriter {
     offset: u64,
     bytes: Vec<u8>,
     /// The disk requires a larger alignment than [`ALIGN`], so the rest goes through the page cache.
-    refused: bool,
+    buffered: bool,
 }
 
-impl Tail {
-    /// Appends `pieces`, except for bytes at the end that do not fill a block.
+impl DirectWriter {
+    /// Appends `pieces`, buffering a partial block at the end.
     ///
     /// # Errors
-    /// The error of the disk, or there is no memory for a buffer.
+    /// An I/O error, or a buffer cannot be allocated.
     pub(super) fn write(
         &mut self,
         file: &File,
-        buffers: &Buffers,
+        buffers: &AlignedBufferPool,
         pieces: &[Bytes],
     ) -> io::Result<()> {
         let mut buffer = buffers.take()?;
@@ -170,27 +172,27 @@ impl Tail {
                 filled += now.len();
                 piece = later;
                 if filled == buffer.len() {
-                    self.put(file, buffer)?;
+                    self.write_blocks(file, buffer)?;
                     filled = 0;
                 }
             }
         }
         let whole = filled / ALIGN * ALIGN;
-        self.put(file, &buffer[..whole])?;
+        self.write_blocks(file, &buffer[..whole])?;
         self.bytes.clear();
         self.bytes.extend_from_slice(&buffer[whole..filled]);
         Ok(())
     }
 
     /// Writes whole blocks.
-    fn put(&mut self, file: &File, blocks: &[u8]) -> io::Result<()> {
+    fn write_blocks(&mut self, file: &File, blocks: &[u8]) -> io::Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
         match file.write_all_at(blocks, self.offset) {
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) && !self.refused => {
-                self.refused = true;
-                through_the_cache(file)?;
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) && !self.buffered => {
+                self.buffered = true;
+                clear_direct_flag(file)?;
                 file.write_all_at(blocks, self.offset)?;
             }
             outcome => outcome?,
@@ -199,23 +201,23 @@ impl Tail {
         Ok(())
     }
 
-    /// Writes the bytes that were kept back, and then `last`. Nothing may be written directly afterwards.
+    /// Writes the buffered data followed by `last`, through the page cache.
     ///
     /// # Errors
-    /// The error of the disk.
+    /// An I/O error.
     pub(super) fn finish(mut self, file: &File, last: &[u8]) -> io::Result<()> {
-        if !self.refused {
-            through_the_cache(file)?;
+        if !self.buffered {
+            clear_direct_flag(file)?;
         }
         self.bytes.extend_from_slice(last);
         file.write_all_at(&self.bytes, self.offset)
     }
 }
 
-/// Removes `O_DIRECT` from an open file.
-fn through_the_cache(file: &File) -> io::Result<()> {
-    // SAFETY: the descriptor is open for the whole call, which touches no memory of ours. The other flags that F_SETFL
-    // can change were not set at open.
+/// Clears `O_DIRECT` on an open file.
+fn clear_direct_flag(file: &File) -> io::Result<()> {
+    // SAFETY: the descriptor is open for the whole call, which accesses no memory. No other flag
+    // that F_SETFL changes was set at open.
     match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, 0) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
@@ -231,7 +233,7 @@ mod tests {
     proptest! {
             #![proptest_config(ProptestConfig::with_cases(48))]
             #[test]
-            fn any_pieces_end_up_in_order(
+            fn pieces_are_written_in_order(
                 pieces in proptest::collection::vec((any::<u8>(), 0usize..300_000), 0..24),
                 last in proptest::collection::vec(any::<u8>(), 0..9000),
                 batch in 1usize..5,
@@ -243,8 +245,8 @@ mod tests {
                     None => File::create(&path).expect("made"),
                 };
                 let pieces: Vec<Bytes> = pieces.into_iter().map(|(byte, length)| vec![byte; length].into()).collect();
-                let buffers = Buffers::default();
-    let mut tail = Tail::default();
+                let buffers = AlignedBufferPool::default();
+    let mut tail = DirectWriter::default();
                 for part in pieces.chunks(batch) {
                     tail.write(&file, &buffers, part).expect("written");
                 }

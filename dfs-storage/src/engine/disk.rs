@@ -1,14 +1,15 @@
-//! An engine that stores each chunk in a file of its own.
+//! An engine that stores each chunk in its own file.
 //!
 //! ```text
 //! DIR/chunks/xx/0y/<id>.chunk    complete, durable chunks
-//! DIR/tmp/<id>-<random>          chunks being written; emptied at start
-//! DIR/quarantine/                bad copies, see engine::quarantine
+//! DIR/tmp/<id>-<random>          chunks being written; emptied at startup
+//! DIR/quarantine/                corrupt replicas, see engine::quarantine
 //! ```
 //!
-//! Lock order: a stripe (chosen by chunk) before the cache of open chunks. A stripe is held during check and rename,
-//! during unlink and invalidation, and while a chunk is opened and cached. So a chunk is never counted twice, and never
-//! stays cached after its deletion. Stripes are not held during data I/O.
+//! Lock order: the chunk's lock stripe, then the open-chunk cache. The stripe is held across check
+//! and rename, across unlink and cache invalidation, and across open and cache insertion, so a
+//! chunk is never counted twice and never stays cached after its deletion. Stripes are not held
+//! during data I/O.
 
 use std::{
     collections::HashSet,
@@ -26,70 +27,73 @@ use std::{
 use dfs_common::{
     ChunkId,
     checksum::{BLOCK_BYTES, Sha256},
-    durable,
+    atomic_file,
 };
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    ChunkEngine, ChunkFacts, ChunkWriter, EngineError, Finished, Judged, Page, StoredChunk, Usage,
-    direct::Buffers,
+    ChunkEngine, ChunkInfo, ChunkWriter, EngineError, WriteOutcome, VerifyOutcome, ChunkPage, StoredChunk, SpaceUsage,
+    direct::AlignedBufferPool,
     footer::{self, FooterError, TRAILER_BYTES},
     listing,
-    quarantine::{Quarantine, SetAside},
-    shard::Shards,
-    space::Space,
-    writer::DiskWriter,
+    quarantine::{Quarantine, QuarantinedFile},
+    shard::ShardTree,
+    space::SpaceTracker,
+    writer::ChunkFileWriter,
 };
 
-/// Most chunks of a disk that are kept open. A sequential reader uses each chunk once or a few times, but a random
-/// reader of one file uses many chunks.
+/// Capacity of the open-chunk cache of a volume. Random reads of one file touch many chunks
+/// repeatedly.
 const OPEN_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
-/// Bytes first read from the end of a file. They contain the whole footer of chunks up to 8 MiB.
+/// Size of the first read from the end of a file. It covers the whole footer of chunks up to 8 MiB.
 const TAIL_BYTES: usize = 4 * 128 + TRAILER_BYTES;
-/// Bytes read at once when a whole chunk is checked.
+/// Read size when verifying a whole chunk.
 const VERIFY_BYTES: usize = 1 << 20;
 const STRIPES: usize = 64;
-/// How often a copy is judged if it is replaced by another one each time.
-const JUDGED_MAX: usize = 3;
+/// Maximum verification attempts for a replica whose file is replaced during each attempt.
+const VERIFY_ATTEMPTS: usize = 3;
 
 /// State shared by the engine and its writers.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct EngineInner {
     pub(super) tmp: PathBuf,
-    pub(super) space: Arc<Space>,
+    pub(super) space: Arc<SpaceTracker>,
     /// Buffers for direct writes.
-    pub(super) direct: Buffers,
-    shards: Shards,
+    pub(super) direct: AlignedBufferPool,
+    shards: ShardTree,
     quarantine: Quarantine,
     stripes: [Mutex<()>; STRIPES],
-    open: Mutex<LruCache<ChunkId, Arc<DiskChunk>>>,
-    /// Chunks with a bad copy that cannot be moved to quarantine.
-    stuck: Mutex<HashSet<ChunkId>>,
+    open: Mutex<LruCache<ChunkId, Arc<ChunkFile>>>,
+    /// Chunks with a corrupt replica that cannot be quarantined.
+    unquarantined: Mutex<HashSet<ChunkId>>,
 }
 
-/// Chunks in one data directory.
+/// The chunks of one volume, one file per chunk.
 #[derive(Debug)]
-pub struct DiskEngine {
-    shared: Arc<Shared>,
-    /// Device and inode number of the directory of chunks.
-    place: (u64, u64),
-    /// Set when too many directories of chunks could not be read.
+pub struct FileEngine {
+    shared: Arc<EngineInner>,
+    /// Device and inode number of the chunk directory.
+    root_inode: (u64, u64),
+    /// Set when too many chunk directories are unreadable.
     unreadable: OnceLock<String>,
 }
 
 /// An open chunk file.
 #[derive(Debug)]
-struct DiskChunk {
+struct ChunkFile {
     file: File,
-    facts: ChunkFacts,
+    info: ChunkInfo,
 }
 
-impl DiskEngine {
-    /// Opens the chunks in `dir`: creates missing directories, removes leftovers of a crash, and counts the chunks.
-    /// `capacity` limits the bytes of chunks (default: the size of the file system). `reserve` is left free on the file
-    /// system (default: 1 GiB or 1 % of the capacity, whichever is smaller). If `share` data directories are on the same
-    /// file system, each gets an equal part of the free space.
+impl FileEngine {
+    /// Opens the engine in `dir`: creates missing directories, removes temporary files and counts
+    /// the chunks.
+    ///
+    /// `capacity` limits the bytes of chunks (default: the size of the file system). `reserve`
+    /// bytes are left free on the file system (default: the smaller of 1 GiB and 1 % of the
+    /// capacity). The free space is split equally among the `share` volumes on the same file
+    /// system.
     ///
     /// # Errors
     /// A directory cannot be created or read.
@@ -103,26 +107,26 @@ impl DiskEngine {
         let tmp = dir.join("tmp");
         let quarantine = dir.join("quarantine");
         for dir in [&chunks, &tmp, &quarantine] {
-            durable::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
+            atomic_file::create_dir_all(dir).map_err(|e| EngineError::io("create", dir, e))?;
         }
-        empty(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
+        remove_files(&tmp).map_err(|e| EngineError::io("list", &tmp, e))?;
         let failed = |e| EngineError::io("list", &quarantine, e);
         let quarantine = Quarantine::open(quarantine.clone()).map_err(failed)?;
-        let place =
-            fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("look at", &chunks, e))?;
-        let place = (place.dev(), place.ino());
-        let shards = Shards::new(chunks);
+        let root_inode =
+            fs::symlink_metadata(&chunks).map_err(|e| EngineError::io("stat", &chunks, e))?;
+        let root_inode = (root_inode.dev(), root_inode.ino());
+        let shards = ShardTree::new(chunks);
         let count = listing::count(&shards)?;
         if count.foreign > 0 {
             tracing::warn!(dir = %shards.root().display(), files = count.foreign, "ignoring files that are not chunks");
         }
-        let space = Arc::new(Space::new(dir.into(), capacity, reserve, share));
+        let space = Arc::new(SpaceTracker::new(dir.into(), capacity, reserve, share));
         space.add(count.bytes, count.chunks);
         let stripes = std::array::from_fn(|_| Mutex::new(()));
         let open = Mutex::new(LruCache::new(OPEN_MAX));
-        let direct = Buffers::default();
-        let stuck = Mutex::default();
-        let shared = Arc::new(Shared {
+        let direct = AlignedBufferPool::default();
+        let unquarantined = Mutex::default();
+        let shared = Arc::new(EngineInner {
             tmp,
             space,
             direct,
@@ -130,133 +134,133 @@ impl DiskEngine {
             quarantine,
             stripes,
             open,
-            stuck,
+            unquarantined,
         });
         Ok(Self {
             shared,
-            place,
+            root_inode,
             unreadable: OnceLock::new(),
         })
     }
 
-    /// Whether the directory of chunks is still the one that was opened. Also looks for removed subdirectories, see
-    /// [`Self::was_reduced`]. Blocks.
+    /// Returns whether the chunk directory is still the one that was opened. Also scans for removed
+    /// subdirectories; see [`Self::take_dirs_removed`]. Blocks.
     ///
     /// # Errors
-    /// The directory cannot be examined.
-    pub fn is_in_place(&self) -> io::Result<bool> {
+    /// The directory cannot be read.
+    pub fn is_root_unchanged(&self) -> io::Result<bool> {
         match fs::symlink_metadata(self.shared.shards.root()) {
             Ok(meta) => self
                 .shared
                 .shards
-                .look()
-                .map(|()| (meta.dev(), meta.ino()) == self.place),
+                .scan_for_removed()
+                .map(|()| (meta.dev(), meta.ino()) == self.root_inode),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         }
     }
 
-    /// Whether subdirectories of chunks were found removed since the last call. Only people do that.
-    pub fn was_reduced(&self) -> bool {
-        self.shared.shards.was_reduced()
+    /// Returns whether chunk subdirectories were found externally removed since the last call.
+    pub fn take_dirs_removed(&self) -> bool {
+        self.shared.shards.take_dirs_removed()
     }
 
-    /// Number of chunks and their bytes, without asking the disk.
+    /// Returns the number of chunks and their total bytes, without I/O.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         self.shared.space.counts()
     }
 
-    /// The ids of the chunks above `after`, at most `limit`, in order. No file is opened.
+    /// Returns at most `limit` chunk ids above `after`, in order. Opens no chunk file.
     ///
     /// # Errors
-    /// The disk failed.
+    /// An I/O error.
     pub fn ids(&self, after: Option<ChunkId>, limit: usize) -> Result<Vec<ChunkId>, EngineError> {
-        self.note_unreadable(listing::ids(self.shared.shards.root(), after, limit))
+        self.record_unreadable(listing::ids(self.shared.shards.root(), after, limit))
     }
 
-    /// Why the chunks of this disk can no longer be listed. This stays until the disk is opened again, which fails as
-    /// long as the directories cannot be read.
+    /// Returns the reason that the chunks can no longer be listed, if any. It persists until the
+    /// engine is reopened, which fails while the directories are unreadable.
     pub fn unreadable(&self) -> Option<&str> {
         self.unreadable.get().map(String::as_str)
     }
 
-    /// Notes that a listing has failed because of several unreadable directories. They were read again and again before
-    /// that, unlike the root, which is examined by each probe of the disk.
-    fn note_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
+    /// Records a listing that failed because several subdirectories are unreadable. Those reads
+    /// were already retried. The root is excluded because every probe checks it.
+    fn record_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
         if let Err(error @ EngineError::Io { path, .. }) = &listed
-            && error.is_of_one_file()
+            && error.is_file_error()
             && path != self.shared.shards.root()
         {
             self.unreadable.get_or_init(|| {
-                format!("several of its directories of chunks cannot be read: {error}")
+                format!("several of its chunk directories are unreadable: {error}")
             });
         }
         listed
     }
 
-    /// Number of copies in quarantine, and their bytes.
+    /// Returns the number of quarantined replicas and their total bytes.
     #[must_use]
     pub fn quarantine_size(&self) -> (u64, u64) {
         self.shared.quarantine.size()
     }
 
-    /// The copies in quarantine, oldest first.
+    /// Lists the quarantined replicas, oldest first.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn quarantined(&self) -> Result<Vec<SetAside>, EngineError> {
+    /// An I/O error.
+    pub fn quarantined(&self) -> Result<Vec<QuarantinedFile>, EngineError> {
         self.shared
             .quarantine
             .list()
             .map_err(|e| EngineError::io("list the quarantine of", &self.shared.tmp, e))
     }
 
-    /// Deletes a copy from quarantine.
+    /// Deletes a quarantined replica.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn remove_quarantined(&self, copy: &SetAside) -> Result<(), EngineError> {
+    /// An I/O error.
+    pub fn remove_quarantined(&self, replica: &QuarantinedFile) -> Result<(), EngineError> {
         self.shared
             .quarantine
-            .remove(copy)
-            .map_err(|e| EngineError::io("remove from quarantine in", &self.shared.tmp, e))
+            .remove(replica)
+            .map_err(|e| EngineError::io("delete a quarantined replica in", &self.shared.tmp, e))
     }
 
-    /// Reads a copy in quarantine again. If it is whole now, moves it back to its place, and returns what is in it: a
-    /// read error may have passed, or a person has repaired the file. `None` if it is still bad, or if its place is
-    /// taken.
+    /// Verifies a quarantined replica again and restores it if it is intact, because the read error
+    /// was transient or an administrator repaired the file. Returns `None` if it is still corrupt
+    /// or the chunk already has a replica here.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn reinstate(&self, copy: &SetAside) -> Result<Option<ChunkFacts>, EngineError> {
-        match read_whole(copy.path(), copy.id) {
-            Ok(facts) => Ok(self.shared.reinstate(copy)?.then_some(facts)),
+    /// An I/O error.
+    pub fn restore(&self, replica: &QuarantinedFile) -> Result<Option<ChunkInfo>, EngineError> {
+        match verify_file(replica.path(), replica.id) {
+            Ok(info) => Ok(self.shared.restore(replica)?.then_some(info)),
             Err(EngineError::Missing(_) | EngineError::Corrupt { .. }) => Ok(None),
-            Err(error) if error.is_of_one_file() => Ok(None),
+            Err(error) if error.is_file_error() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Whether there is a copy of this chunk here, good or bad.
+    /// Returns whether a file exists for this chunk, intact or not.
     ///
     /// # Errors
-    /// The disk failed.
+    /// An I/O error.
     pub fn contains(&self, id: ChunkId) -> Result<bool, EngineError> {
         let path = self.shared.shards.file(id);
         path.try_exists()
-            .map_err(|e| EngineError::io("look for", path, e))
+            .map_err(|e| EngineError::io("stat", path, e))
     }
 
-    /// When the chunk was stored, in nanoseconds since the Unix epoch by the clock of this machine; `None` if it is not
-    /// here.
+    /// Returns when the chunk was stored, in nanoseconds since the Unix epoch by the local clock,
+    /// or `None` if it does not exist.
     ///
     /// # Errors
-    /// The disk failed.
+    /// An I/O error.
     pub fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
         let path = self.shared.shards.file(id);
         match fs::metadata(&path) {
-            // The file is not modified after it was stored.
+            // Chunk files are immutable, so the mtime is the time of the write.
             Ok(found) => Ok(Some(
                 found
                     .mtime()
@@ -264,48 +268,47 @@ impl DiskEngine {
                     .saturating_add(found.mtime_nsec()),
             )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(EngineError::io("look for", path, error)),
+            Err(error) => Err(EngineError::io("stat", path, error)),
         }
     }
 
-    /// Reads the whole chunk like [`ChunkEngine::verify`], and moves it to quarantine if it is bad. A bad result is
-    /// confirmed by a second read. A copy that cannot be read stays where it is, unless `give_up` is set: then it
-    /// counts as bad.
+    /// Verifies a chunk like [`ChunkEngine::verify`] and quarantines it if two reads find it
+    /// corrupt. An unreadable replica is quarantined only if `last_attempt` is set.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn judge(&self, id: ChunkId, give_up: bool) -> Result<Judged, EngineError> {
+    /// An I/O error.
+    pub fn verify_or_quarantine(&self, id: ChunkId, last_attempt: bool) -> Result<VerifyOutcome, EngineError> {
         let path = self.shared.shards.file(id);
-        for _ in 0..JUDGED_MAX {
+        for _ in 0..VERIFY_ATTEMPTS {
             let inode = match fs::symlink_metadata(&path) {
                 Ok(meta) => meta.ino(),
-                Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Judged::Missing),
-                Err(e) => return Err(EngineError::io("look at", &path, e)),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(VerifyOutcome::Missing),
+                Err(e) => return Err(EngineError::io("stat", &path, e)),
             };
-            // A second read distinguishes damage on the disk from damage on the way to memory.
+            // The second read distinguishes corruption on disk from corruption in transfer.
             let reason = match self.verify(id).or_else(|_| self.verify(id)) {
-                Ok(facts) => return Ok(Judged::Whole(facts)),
-                Err(EngineError::Missing(_)) => return Ok(Judged::Missing),
+                Ok(info) => return Ok(VerifyOutcome::Intact(info)),
+                Err(EngineError::Missing(_)) => return Ok(VerifyOutcome::Missing),
                 Err(EngineError::Corrupt { reason, .. }) => reason,
                 Err(EngineError::Io { source, .. })
-                    if give_up && listing::is_of_one_file(&source) =>
+                    if last_attempt && listing::is_file_error(&source) =>
                 {
-                    format!("it cannot be read: {source}")
+                    format!("read failed: {source}")
                 }
                 Err(error) => return Err(error),
             };
-            match self.shared.condemn(id, &path, inode) {
-                Ok(true) => return Ok(Judged::SetAside { reason }),
+            match self.shared.quarantine_if_unchanged(id, &path, inode) {
+                Ok(true) => return Ok(VerifyOutcome::Quarantined { reason }),
                 Ok(false) => {}
                 Err(error) => {
-                    self.shared.stuck.lock().insert(id);
-                    return Ok(Judged::Stays {
-                        reason: format!("{reason}, and it cannot be set aside: {error}"),
+                    self.shared.unquarantined.lock().insert(id);
+                    return Ok(VerifyOutcome::QuarantineFailed {
+                        reason: format!("{reason}; quarantine failed: {error}"),
                     });
                 }
             }
         }
-        let error = io::Error::other("it is exchanged again and again");
+        let error = io::Error::other("the file was replaced during every attempt");
         Err(EngineError::Io {
             action: "judge",
             path,
@@ -313,128 +316,130 @@ impl DiskEngine {
         })
     }
 
-    fn open_chunk(&self, id: ChunkId) -> Result<Arc<DiskChunk>, EngineError> {
+    fn open_chunk(&self, id: ChunkId) -> Result<Arc<ChunkFile>, EngineError> {
         if let Some(chunk) = self.shared.open.lock().get(&id) {
             return Ok(chunk.clone());
         }
         let _stripe = self.shared.stripe(id);
-        let (file, facts) = open_file(&self.shared.shards.file(id), id)?;
-        let chunk = Arc::new(DiskChunk { file, facts });
+        let (file, info) = open_file(&self.shared.shards.file(id), id)?;
+        let chunk = Arc::new(ChunkFile { file, info });
         self.shared.open.lock().put(id, chunk.clone());
         Ok(chunk)
     }
 }
 
-impl Shared {
+impl EngineInner {
     fn stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
         self.stripes[usize::from(id.0[2]) % STRIPES].lock()
     }
 
-    /// Moves a synced temporary file to its place, unless the identical chunk is there and not known to be bad.
-    pub(super) fn publish(&self, tmp: &Path, facts: &ChunkFacts) -> Result<Finished, EngineError> {
-        let path = self.shards.file(facts.id);
+    /// Renames a synced temporary file into place, unless an identical chunk exists that is not
+    /// known to be corrupt.
+    pub(super) fn commit(&self, tmp: &Path, info: &ChunkInfo) -> Result<WriteOutcome, EngineError> {
+        let path = self.shards.file(info.id);
         let failed = |e| EngineError::io("publish", &path, e);
-        let _stripe = self.stripe(facts.id);
-        let is_stuck = self.stuck.lock().contains(&facts.id);
+        let _stripe = self.stripe(info.id);
+        let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
         let mut overwritten = None;
-        match open_file(&path, facts.id) {
+        match open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
-            _ if is_stuck => overwritten = self.displace(facts.id, &path)?,
-            Ok((_, present)) if present == *facts => {
-                // The file may come from a process that died between rename and fsync.
-                self.shards.sync(facts.id).map_err(failed)?;
-                return Ok(Finished::AlreadyThere);
+            _ if is_known_corrupt => overwritten = self.displace(info.id, &path)?,
+            Ok((_, present)) if present == *info => {
+                // The file may be from a process that crashed between rename and fsync.
+                self.shards.sync(info.id).map_err(failed)?;
+                return Ok(WriteOutcome::AlreadyExists);
             }
-            Ok(_) => return Err(EngineError::Conflict(facts.id)),
+            Ok(_) => return Err(EngineError::Conflict(info.id)),
             Err(EngineError::Corrupt { reason, .. }) => {
-                tracing::warn!(chunk = %facts.id, reason, "a bad copy is in the way of a new one and is set aside");
-                overwritten = self.displace(facts.id, &path)?;
+                tracing::warn!(chunk = %info.id, reason, "quarantining a corrupt replica to store a new one");
+                overwritten = self.displace(info.id, &path)?;
             }
             Err(error) => return Err(error),
         }
-        self.shards.publish(tmp, facts.id).map_err(failed)?;
+        self.shards.commit(tmp, info.id).map_err(failed)?;
         if let Some(size) = overwritten {
             self.space.remove(size, 1);
         }
-        if is_stuck {
-            self.stuck.lock().remove(&facts.id);
+        if is_known_corrupt {
+            self.unquarantined.lock().remove(&info.id);
         }
-        self.space.add(footer::file_bytes(facts.length), 1);
-        Ok(Finished::New)
+        self.space.add(footer::file_bytes(info.length), 1);
+        Ok(WriteOutcome::Created)
     }
 
-    /// Moves a bad copy to quarantine before a good one replaces it. If that fails, the bad copy will be overwritten,
-    /// and its size is returned.
+    /// Quarantines a corrupt replica before an intact one replaces it. If that fails, returns the
+    /// size of the corrupt file, which will be overwritten.
     fn displace(&self, id: ChunkId, path: &Path) -> Result<Option<u64>, EngineError> {
-        let Err(error) = self.set_aside(id, path) else {
+        let Err(error) = self.move_to_quarantine(id, path) else {
             return Ok(None);
         };
-        tracing::warn!(chunk = %id, %error, "a bad copy cannot be set aside and is overwritten by a good one");
+        tracing::warn!(chunk = %id, %error, "cannot quarantine a corrupt replica; overwriting it with an intact one");
         let size = fs::symlink_metadata(path)
-            .map_err(|e| EngineError::io("look at", path, e))?
+            .map_err(|e| EngineError::io("stat", path, e))?
             .len();
         Ok(Some(size))
     }
 
-    /// Moves the file of a chunk to quarantine. The caller holds the stripe.
-    fn set_aside(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
-        let failed = |e| EngineError::io("set aside", path, e);
+    /// Moves a chunk file to quarantine. The caller holds the stripe.
+    fn move_to_quarantine(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
+        let failed = |e| EngineError::io("quarantine", path, e);
         self.open.lock().pop(&id);
         let size = fs::symlink_metadata(path).map_err(failed)?.len();
-        self.quarantine.take(path, id, size).map_err(failed)?;
+        self.quarantine.insert(path, id, size).map_err(failed)?;
         self.space.remove(size, 1);
         Ok(())
     }
 
-    /// Moves a bad copy to quarantine if its file still has the inode number `inode`, or else returns `false`.
-    fn condemn(&self, id: ChunkId, path: &Path, inode: u64) -> Result<bool, EngineError> {
+    /// Quarantines a chunk file if it still has inode number `inode`; otherwise returns `false`.
+    fn quarantine_if_unchanged(&self, id: ChunkId, path: &Path, inode: u64) -> Result<bool, EngineError> {
         let _stripe = self.stripe(id);
         match fs::symlink_metadata(path) {
-            Ok(meta) if meta.ino() == inode => self.set_aside(id, path).map(|()| true),
+            Ok(meta) if meta.ino() == inode => self.move_to_quarantine(id, path).map(|()| true),
             Ok(_) => Ok(false),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(e) => Err(EngineError::io("look at", path, e)),
+            Err(e) => Err(EngineError::io("stat", path, e)),
         }
     }
 
-    /// Moves a whole copy from quarantine to its place, or returns `false` if there is a file already.
-    fn reinstate(&self, copy: &SetAside) -> Result<bool, EngineError> {
-        let path = self.shards.file(copy.id);
-        let _stripe = self.stripe(copy.id);
+    /// Moves an intact replica out of quarantine. Returns `false` if the chunk file already exists.
+    fn restore(&self, replica: &QuarantinedFile) -> Result<bool, EngineError> {
+        let path = self.shards.file(replica.id);
+        let _stripe = self.stripe(replica.id);
         if path
             .try_exists()
-            .map_err(|e| EngineError::io("look for", &path, e))?
+            .map_err(|e| EngineError::io("stat", &path, e))?
         {
             return Ok(false);
         }
-        // A person may have written it a moment ago.
-        let synced = File::open(copy.path()).and_then(|file| file.sync_all());
+        // An administrator may have just repaired the file.
+        let synced = File::open(replica.path()).and_then(|file| file.sync_all());
         synced
-            .and_then(|()| self.shards.place(copy.path(), copy.id))
-            .map_err(|e| EngineError::io("move back to", &path, e))?;
-        self.quarantine.forget(copy);
-        self.space.add(copy.bytes, 1);
-        // A crash may undo the move if this fails. The copy is then in quarantine again, and is found there again.
-        if let Err(error) = self.shards.sync(copy.id) {
-            tracing::warn!(chunk = %copy.id, %error, "a copy was moved back from quarantine, but not durably");
+            .and_then(|()| self.shards.rename_into_place(replica.path(), replica.id))
+            .map_err(|e| EngineError::io("restore", &path, e))?;
+        self.quarantine.uncount(replica);
+        self.space.add(replica.bytes, 1);
+        // If the sync fails, a crash may undo the rename. The replica is then restored again.
+        if let Err(error) = self.shards.sync(replica.id) {
+            tracing::warn!(chunk = %replica.id, %error, "cannot sync the restore of a replica from quarantine");
         }
         Ok(true)
     }
 
-    /// Unlinks the file of a chunk. The caller holds the stripe.
+    /// Unlinks a chunk file. The caller holds the stripe.
     fn remove(&self, id: ChunkId, path: &Path) -> Result<(), EngineError> {
         let failed = |e| EngineError::io("remove", path, e);
         self.open.lock().pop(&id);
         let size = fs::symlink_metadata(path).map_err(failed)?.len();
         fs::remove_file(path).map_err(failed)?;
-        self.stuck.lock().remove(&id);
+        self.unquarantined.lock().remove(&id);
         self.space.remove(size, 1);
         Ok(())
     }
 }
 
-/// Removes the files in `dir`. One that cannot be removed takes some space, but must not make the disk unusable.
-fn empty(dir: &Path) -> io::Result<()> {
+/// Removes the files in `dir`. A file that cannot be removed only wastes space, so it does not fail
+/// the volume.
+fn remove_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let remove = |kind: fs::FileType| {
@@ -445,63 +450,63 @@ fn empty(dir: &Path) -> io::Result<()> {
             }
         };
         if let Err(error) = entry.file_type().and_then(remove) {
-            tracing::warn!(path = %entry.path().display(), %error, "a leftover file cannot be removed");
+            tracing::warn!(path = %entry.path().display(), %error, "cannot remove a leftover temporary file");
         }
     }
     Ok(())
 }
 
-/// Makes the next read of a file come from the disk. Best effort: pages that are not written out yet stay cached, and
-/// they are correct.
-fn forget_pages(path: &Path) {
+/// Evicts a file from the page cache. Best effort: dirty pages stay cached, but their content is
+/// correct.
+fn evict_page_cache(path: &Path) {
     if let Ok(file) = File::open(path) {
         drop_pages(&file);
     }
 }
 
 fn drop_pages(file: &File) {
-    // SAFETY: the descriptor is open for the whole call, which touches no memory of ours. The call only gives advice,
-    // so a failure changes nothing.
+    // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call is
+    // advisory, so a failure is harmless.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
-/// Opens a chunk's file and checks its footer.
-pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkFacts), EngineError> {
+/// Opens a chunk file and verifies its footer.
+pub(super) fn open_file(path: &Path, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
     let failed = |e| EngineError::io("open", path, e);
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(EngineError::Missing(id)),
         Err(e) => return Err(failed(e)),
     };
-    let facts = read_footer(&file, id).map_err(|error| match error {
+    let info = read_footer(&file, id).map_err(|error| match error {
         ReadFooterError::Bad(reason) => EngineError::Corrupt {
             id,
             reason: reason.to_string(),
         },
         ReadFooterError::Io(error) => EngineError::io("read the footer of", path, error),
     })?;
-    Ok((file, facts))
+    Ok((file, info))
 }
 
-/// Reads a copy in full from the disk, not from the page cache, and checks it.
-fn read_whole(path: &Path, id: ChunkId) -> Result<ChunkFacts, EngineError> {
-    forget_pages(path);
-    let (file, facts) = open_file(path, id)?;
-    let chunk = DiskChunk { file, facts };
-    let facts = &chunk.facts;
+/// Reads and verifies a whole replica, bypassing the page cache.
+fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+    evict_page_cache(path);
+    let (file, info) = open_file(path, id)?;
+    let chunk = ChunkFile { file, info };
+    let info = &chunk.info;
     let mut buffer = vec![
         0;
         VERIFY_BYTES
-            .min(facts.length as usize)
+            .min(info.length as usize)
             .next_multiple_of(BLOCK_BYTES)
     ];
     let mut sha256 = Sha256::default();
     let mut offset = 0;
-    while offset < facts.length {
-        let part = &mut buffer[..VERIFY_BYTES.min((facts.length - offset) as usize)];
+    while offset < info.length {
+        let part = &mut buffer[..VERIFY_BYTES.min((info.length - offset) as usize)];
         chunk.read_at(part, offset)?;
-        facts
-            .check_blocks(offset, part)
+        info
+            .verify_blocks(offset, part)
             .map_err(|mismatch| EngineError::Corrupt {
                 id,
                 reason: mismatch.to_string(),
@@ -509,15 +514,15 @@ fn read_whole(path: &Path, id: ChunkId) -> Result<ChunkFacts, EngineError> {
         sha256.update(&*part);
         offset += u32::try_from(part.len()).expect("at most 1 MiB");
     }
-    if sha256.finish() != facts.sha256 {
+    if sha256.finish() != info.sha256 {
         return Err(EngineError::Corrupt {
             id,
             reason: "SHA-256 does not match".into(),
         });
     }
-    // Bytes that were read only to be checked must not displace what readers need.
+    // Data read only for verification must not evict data that clients need.
     drop_pages(&chunk.file);
-    Ok(chunk.facts)
+    Ok(chunk.info)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -528,7 +533,7 @@ enum ReadFooterError {
     Io(#[from] io::Error),
 }
 
-fn read_footer(file: &File, id: ChunkId) -> Result<ChunkFacts, ReadFooterError> {
+fn read_footer(file: &File, id: ChunkId) -> Result<ChunkInfo, ReadFooterError> {
     let size = file.metadata()?.len();
     let tail_bytes = usize::try_from(size.min(TAIL_BYTES as u64)).expect("at most TAIL_BYTES");
     if tail_bytes < TRAILER_BYTES {
@@ -548,13 +553,13 @@ fn read_footer(file: &File, id: ChunkId) -> Result<ChunkFacts, ReadFooterError> 
     )?)
 }
 
-impl StoredChunk for DiskChunk {
-    fn facts(&self) -> &ChunkFacts {
-        &self.facts
+impl StoredChunk for ChunkFile {
+    fn info(&self) -> &ChunkInfo {
+        &self.info
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        let id = self.facts.id;
+        let id = self.info.id;
         self.file
             .read_exact_at(buffer, offset.into())
             .map_err(|error| match error.kind() {
@@ -571,17 +576,17 @@ impl StoredChunk for DiskChunk {
     }
 }
 
-impl ChunkEngine for DiskEngine {
-    fn begin(&self, facts: ChunkFacts) -> Result<Box<dyn ChunkWriter>, EngineError> {
-        Ok(Box::new(DiskWriter::create(self.shared.clone(), facts)?))
+impl ChunkEngine for FileEngine {
+    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        Ok(Box::new(ChunkFileWriter::create(self.shared.clone(), info)?))
     }
 
     fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
         Ok(self.open_chunk(id)?)
     }
 
-    fn verify(&self, id: ChunkId) -> Result<ChunkFacts, EngineError> {
-        read_whole(&self.shared.shards.file(id), id)
+    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        verify_file(&self.shared.shards.file(id), id)
     }
 
     fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
@@ -596,14 +601,14 @@ impl ChunkEngine for DiskEngine {
         }
     }
 
-    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
-        self.note_unreadable(listing::page(self.shared.shards.root(), after, limit))
+    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+        self.record_unreadable(listing::page(self.shared.shards.root(), after, limit))
     }
 
-    fn usage(&self) -> Result<Usage, EngineError> {
+    fn usage(&self) -> Result<SpaceUsage, EngineError> {
         self.shared
             .space
             .usage()
-            .map_err(|e| EngineError::io("ask for free space of", &self.shared.tmp, e))
+            .map_err(|e| EngineError::io("query the free space of", &self.shared.tmp, e))
     }
 }

@@ -1,14 +1,15 @@
 //! The footer of a chunk file.
 //!
 //! ```text
-//! | bytes of the chunk | CRC32C of each 64 KiB block, u32 LE | trailer, 108 bytes |
+//! | chunk data | CRC32C of each 64 KiB block, u32 LE | trailer, 108 bytes |
 //!
 //! trailer: magic "dfschunk" | version u32 | block bytes u32 | length u32 | reserved u32
-//!          | chunk id 32 | file id 16 | SHA-256 32 | CRC32C of table and trailer before this field, u32
+//!          | chunk id 32 | file id 16 | SHA-256 32 | CRC32C of the footer up to here, u32
 //! ```
 //!
-//! All numbers are little endian. The footer follows the bytes, so that a chunk can be written front to back while it
-//! arrives, and its blocks stay aligned to pages. A file whose size does not match its footer is corrupt.
+//! All integers are little endian. The footer follows the data so that a chunk can be written
+//! sequentially as it arrives, with page-aligned blocks. A file whose size does not match its
+//! footer is corrupt.
 
 use dfs_common::{
     ChunkId, FileId,
@@ -16,7 +17,7 @@ use dfs_common::{
     layout::CHUNK_SIZE_MAX,
 };
 
-use super::ChunkFacts;
+use super::ChunkInfo;
 
 /// Length of the trailer in bytes.
 pub const TRAILER_BYTES: usize = 108;
@@ -32,17 +33,17 @@ pub enum FooterError {
     /// The magic number is missing.
     #[error("the file does not end in a chunk footer")]
     NoMagic,
-    /// Written by a newer dfs.
-    #[error("footer version {0} is not known")]
+    /// The footer was written by a newer version of dfs.
+    #[error("unsupported footer version {0}")]
     Version(u32),
     /// The footer's own checksum is wrong.
-    #[error("the footer's checksum does not match")]
+    #[error("footer checksum mismatch")]
     Checksum,
-    /// Fields contradict each other or the file's size.
-    #[error("the footer does not fit the file of {0} bytes")]
+    /// The fields are inconsistent with each other or with the file size.
+    #[error("the footer does not match the file size of {0} bytes")]
     Size(u64),
     /// The footer belongs to another chunk.
-    #[error("the footer is of chunk {0}")]
+    #[error("the footer belongs to chunk {0}")]
     OtherChunk(ChunkId),
 }
 
@@ -60,18 +61,18 @@ pub fn file_bytes(length: u32) -> u64 {
 
 /// Encodes the footer of a chunk.
 #[must_use]
-pub fn encode(facts: &ChunkFacts) -> Vec<u8> {
-    let mut out = Vec::with_capacity(footer_bytes(facts.length));
-    for crc in &facts.block_crcs {
+pub fn encode(info: &ChunkInfo) -> Vec<u8> {
+    let mut out = Vec::with_capacity(footer_bytes(info.length));
+    for crc in &info.block_crcs {
         out.extend_from_slice(&crc.to_le_bytes());
     }
     out.extend_from_slice(&MAGIC);
-    for number in [VERSION, BLOCK_BYTES as u32, facts.length, 0] {
+    for number in [VERSION, BLOCK_BYTES as u32, info.length, 0] {
         out.extend_from_slice(&number.to_le_bytes());
     }
-    out.extend_from_slice(facts.id.as_bytes());
-    out.extend_from_slice(facts.file_id.as_bytes());
-    out.extend_from_slice(&facts.sha256);
+    out.extend_from_slice(info.id.as_bytes());
+    out.extend_from_slice(info.file_id.as_bytes());
+    out.extend_from_slice(&info.sha256);
     let crc = checksum::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     out
@@ -81,10 +82,10 @@ fn number(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Length of the footer, according to the last [`TRAILER_BYTES`] of a file of `file_size` bytes.
+/// Returns the footer length, given the last [`TRAILER_BYTES`] of a file of `file_size` bytes.
 ///
 /// # Errors
-/// The bytes are no trailer, or do not match the size of the file.
+/// The trailer is invalid or does not match the file size.
 pub fn size_from_trailer(trailer: &[u8], file_size: u64) -> Result<usize, FooterError> {
     if trailer.len() < TRAILER_BYTES {
         return Err(FooterError::Truncated(file_size));
@@ -108,11 +109,11 @@ pub fn size_from_trailer(trailer: &[u8], file_size: u64) -> Result<usize, Footer
     Ok(footer_bytes(length))
 }
 
-/// Decodes a whole footer, whose length [`size_from_trailer`] has returned.
+/// Decodes a whole footer, whose length was returned by [`size_from_trailer`].
 ///
 /// # Errors
-/// The checksum does not match, or the footer belongs to another chunk than `id`.
-pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkFacts, FooterError> {
+/// The checksum does not match, or the footer belongs to a chunk other than `id`.
+pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkInfo, FooterError> {
     let table_bytes = footer
         .len()
         .checked_sub(TRAILER_BYTES)
@@ -128,7 +129,7 @@ pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkFacts, 
     if found != id {
         return Err(FooterError::OtherChunk(found));
     }
-    Ok(ChunkFacts {
+    Ok(ChunkInfo {
         id,
         file_id: FileId(trailer[56..72].try_into().expect("16 bytes")),
         length: number(trailer, 16),
@@ -143,8 +144,8 @@ mod tests {
 
     use super::*;
 
-    fn facts(length: u32) -> ChunkFacts {
-        ChunkFacts {
+    fn info(length: u32) -> ChunkInfo {
+        ChunkInfo {
             id: ChunkId([3; 32]),
             file_id: FileId([4; 16]),
             length,
@@ -155,15 +156,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips_and_every_flipped_bit_is_found(length in 1u32..1 << 20, at in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let facts = facts(length);
-            let mut footer = encode(&facts);
+        fn round_trips_and_detects_every_bit_flip(length in 1u32..1 << 20, at in any::<prop::sample::Index>(), bit in 0u8..8) {
+            let info = info(length);
+            let mut footer = encode(&info);
             prop_assert_eq!(footer.len(), footer_bytes(length));
             let size = file_bytes(length);
-            prop_assert_eq!(decode(&footer, facts.id, size), Ok(facts.clone()));
+            prop_assert_eq!(decode(&footer, info.id, size), Ok(info.clone()));
             let at = at.index(footer.len());
             footer[at] ^= 1 << bit;
-            prop_assert!(decode(&footer, facts.id, size).is_err());
+            prop_assert!(decode(&footer, info.id, size).is_err());
         }
 
         #[test]
@@ -173,15 +174,15 @@ mod tests {
     }
 
     #[test]
-    fn another_chunk_and_another_size_are_refused() {
-        let facts = facts(100);
-        let footer = encode(&facts);
+    fn wrong_chunk_id_and_size_are_rejected() {
+        let info = info(100);
+        let footer = encode(&info);
         assert_eq!(
             decode(&footer, ChunkId([9; 32]), file_bytes(100)),
-            Err(FooterError::OtherChunk(facts.id))
+            Err(FooterError::OtherChunk(info.id))
         );
         assert!(matches!(
-            decode(&footer, facts.id, 7),
+            decode(&footer, info.id, 7),
             Err(FooterError::Size(7))
         ));
     }

@@ -1,4 +1,4 @@
-//! Walks the directories of chunks: counts the chunks at start, and reads pages of the inventory.
+//! Scans the chunk directories: counts chunks at startup and lists pages for full chunk reports.
 
 use std::{
     io,
@@ -9,61 +9,61 @@ use std::{
 
 use dfs_common::ChunkId;
 
-use super::{EngineError, Held, Page, disk, shard, shard::Shards};
-use crate::pool::PoolPlace;
+use super::{EngineError, ChunkEntry, ChunkPage, disk, shard, shard::ShardTree};
+use crate::pool::IoSlot;
 
-/// Threads that count at start. On a cold disk stat has to wait, so more threads than cores help. A spinning disk gains
-/// nothing from more than this.
+/// Threads for the startup scan. `stat` blocks on a cold disk, so more threads than cores help, but
+/// a rotating disk gains nothing beyond this number.
 const SCAN_THREADS: usize = 4;
 
-/// Most threads that open the files of a page, and the smallest number of files for each thread. A disk that has to
-/// seek serves many requests faster in parallel than one after the other.
+/// Maximum threads that open the files of a page, and minimum files per thread. A rotating disk
+/// serves parallel requests faster than sequential ones.
 const OPEN_THREADS: usize = 8;
 const OPEN_EACH_MIN: usize = 16;
 
-/// How often a directory is read before it counts as unreadable, and the pause between two attempts.
-const LISTED_MAX: u32 = 15;
-const LISTED_PAUSE: Duration = if cfg!(test) {
+/// Attempts before a directory counts as unreadable, and the delay between them.
+const LIST_ATTEMPTS: u32 = 15;
+const LIST_RETRY_DELAY: Duration = if cfg!(test) {
     Duration::from_millis(1)
 } else {
     Duration::from_secs(1)
 };
-/// No more attempts after this time: a bad sector may take seconds each time, and a call that takes minutes would count as
-/// one that hangs.
-const LISTED_FOR: Duration = Duration::from_secs(15);
-/// Most unreadable directories that one call may skip.
+/// Time limit for those attempts. A bad sector can take seconds per read, and a call that takes
+/// minutes is considered hung.
+const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of unreadable directories that one listing may skip.
 const UNREADABLE_MAX: usize = 2;
-/// Most files of a page that the process may lack the permission to read. A few were mishandled one by one; if there
-/// are more, the disk as a whole is affected.
+/// Maximum number of permission errors per page. More than this indicates a problem with the whole
+/// volume.
 const FORBIDDEN_MAX: usize = 16;
-/// How often a footer is read before it counts as unreadable.
-const OPENED_MAX: usize = 4;
+/// Attempts before a footer counts as unreadable.
+const OPEN_ATTEMPTS: usize = 4;
 
-/// Number of directories counted by this process. It shows that a start makes progress.
-static COUNTED: AtomicU64 = AtomicU64::new(0);
+/// Progress counter of the startup scan: directories scanned or retried by this process.
+static SCAN_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
-/// Number of chunk directories that were counted since this process started.
-pub fn counted() -> u64 {
-    COUNTED.load(Ordering::Relaxed)
+/// Returns a counter that increases while a startup scan makes progress.
+pub fn scan_progress() -> u64 {
+    SCAN_PROGRESS.load(Ordering::Relaxed)
 }
 
-/// The files on a disk.
+/// Result of the startup scan.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
-pub(super) struct Count {
+pub(super) struct ScanTotals {
     pub(super) bytes: u64,
     pub(super) chunks: u64,
     pub(super) foreign: u64,
 }
 
 /// Counts all chunks by name and size; footers are not read.
-pub(super) fn count(shards: &Shards) -> Result<Count, EngineError> {
+pub(super) fn count(shards: &ShardTree) -> Result<ScanTotals, EngineError> {
     let root = shards.root();
     shard::sync_file_system(root).map_err(|e| EngineError::io("sync", root, e))?;
     let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
     let next = AtomicUsize::new(0);
-    let lister = Lister::default();
+    let lister = DirLister::default();
     let worker = || {
-        let mut count = Count::default();
+        let mut count = ScanTotals::default();
         while let Some(top) = tops.get(next.fetch_add(1, Ordering::Relaxed)) {
             count_top(shards, *top, &lister, &mut count)?;
         }
@@ -73,11 +73,11 @@ pub(super) fn count(shards: &Shards) -> Result<Count, EngineError> {
         let threads: Vec<_> = (0..SCAN_THREADS).map(|_| scope.spawn(worker)).collect();
         threads
             .into_iter()
-            .try_fold(Count::default(), |sum, thread| {
-                let part: Result<Count, EngineError> =
-                    thread.join().expect("counting does not panic");
+            .try_fold(ScanTotals::default(), |sum, thread| {
+                let part: Result<ScanTotals, EngineError> =
+                    thread.join().expect("the scan does not panic");
                 let part = part?;
-                Ok(Count {
+                Ok(ScanTotals {
                     bytes: sum.bytes + part.bytes,
                     chunks: sum.chunks + part.chunks,
                     foreign: sum.foreign + part.foreign,
@@ -87,10 +87,10 @@ pub(super) fn count(shards: &Shards) -> Result<Count, EngineError> {
 }
 
 fn count_top(
-    shards: &Shards,
+    shards: &ShardTree,
     top: u8,
-    lister: &Lister,
-    count: &mut Count,
+    lister: &DirLister,
+    count: &mut ScanTotals,
 ) -> Result<(), EngineError> {
     let dir = shards.root().join(format!("{top:02x}"));
     for leaf in lister.list(&dir, shard::subdirs)? {
@@ -103,12 +103,12 @@ fn count_top(
                 .collect::<io::Result<Vec<_>>>()
         })? {
             if shard::chunk_of(&entry.file_name(), top, leaf).is_some() {
-                // A single file that cannot be examined must not make all others unusable. The inventory reports it as
-                // bad.
+                // One bad inode must not fail the volume. The full chunk report lists the chunk as
+                // damaged.
                 match entry.metadata() {
                     Ok(meta) => count.bytes += meta.len(),
-                    Err(error) if is_of_one_file(&error) => {
-                        tracing::warn!(path = %entry.path().display(), %error, "a chunk's file cannot be looked at");
+                    Err(error) if is_file_error(&error) => {
+                        tracing::warn!(path = %entry.path().display(), %error, "cannot stat a chunk file");
                     }
                     Err(error) => return Err(failed(error)),
                 }
@@ -118,32 +118,33 @@ fn count_top(
             }
         }
         shards.mark_durable(top, leaf);
-        COUNTED.fetch_add(1, Ordering::Relaxed);
+        SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }
 
-/// Reads one page of the inventory.
-pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<Page, EngineError> {
-    let mut page = Page::default();
+/// Lists one page of a full chunk report.
+pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+    let mut page = ChunkPage::default();
     let forbidden = AtomicUsize::new(0);
     let mut after = after;
-    let place = PoolPlace::current();
+    let slot = IoSlot::current();
     let open = |id: &ChunkId| {
         let opened = open(root, *id, &forbidden);
-        if let Some(place) = &place {
-            place.advance();
+        if let Some(slot) = &slot {
+            slot.record_progress();
         }
         opened
     };
-    // Bad chunks do not count against the limit, because the next page begins after the last good chunk.
+    // Damaged chunks do not count against the limit, because the next page starts after the last
+    // valid chunk.
     while !page.last && page.chunks.len() < limit {
         let wanted = limit - page.chunks.len();
         let ids = ids(root, after, wanted)?;
         page.last = ids.len() < wanted;
         after = ids.last().copied().or(after);
         let each = ids.len().div_ceil(OPEN_THREADS).max(OPEN_EACH_MIN);
-        let opened: Vec<Result<Vec<Opened>, EngineError>> = std::thread::scope(|scope| {
+        let opened: Vec<Result<Vec<OpenOutcome>, EngineError>> = std::thread::scope(|scope| {
             let open_all = |ids: &[ChunkId]| ids.iter().map(open).collect();
             let threads: Vec<_> = ids
                 .chunks(each)
@@ -151,28 +152,28 @@ pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<
                 .collect();
             threads
                 .into_iter()
-                .map(|thread| thread.join().expect("looking at files does not panic"))
+                .map(|thread| thread.join().expect("opening files does not panic"))
                 .collect()
         });
         for opened in opened {
             opened?.into_iter().for_each(|opened| match opened {
-                Opened::Good(held) => page.chunks.push(held),
-                Opened::Bad(id) => page.damaged(id),
-                Opened::Gone => {}
+                OpenOutcome::Valid(entry) => page.chunks.push(entry),
+                OpenOutcome::Damaged(id) => page.damaged(id),
+                OpenOutcome::Deleted => {}
             });
         }
     }
     Ok(page)
 }
 
-/// The ids of the chunks above `after`, at most `limit`, in order.
+/// Returns at most `limit` chunk ids above `after`, in order.
 pub(super) fn ids(
     root: &Path,
     after: Option<ChunkId>,
     limit: usize,
 ) -> Result<Vec<ChunkId>, EngineError> {
     let mut found = Vec::new();
-    let lister = Lister::default();
+    let lister = DirLister::default();
     let from = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
         let dir = root.join(format!("{top:02x}"));
@@ -194,16 +195,16 @@ pub(super) fn ids(
     Ok(found)
 }
 
-/// Reads the chunk directories of one disk.
+/// Reads the chunk directories of one volume, with retries.
 #[derive(Default)]
-struct Lister {
+struct DirLister {
     unreadable: AtomicUsize,
 }
 
-impl Lister {
-    /// Lists `dir`. A directory that stays unreadable counts as empty. Its copies count as lost until an inventory can
-    /// read it, but the thousands of others are not lost with them. If several directories are unreadable, the disk is
-    /// at fault and the call fails.
+impl DirLister {
+    /// Lists `dir`. A directory that stays unreadable is treated as empty, so only its replicas
+    /// count as lost, until a later report can read it. If several directories are unreadable, the
+    /// disk is failing and the call returns an error.
     fn list<T>(
         &self,
         dir: &Path,
@@ -214,23 +215,23 @@ impl Lister {
         let error = loop {
             match list(dir) {
                 Ok(found) => return Ok(found),
-                Err(error) if !is_of_one_file(&error) => {
+                Err(error) if !is_file_error(&error) => {
                     return Err(EngineError::io("list", dir, error));
                 }
-                Err(error) if tries >= LISTED_MAX || started.elapsed() >= LISTED_FOR => {
+                Err(error) if tries >= LIST_ATTEMPTS || started.elapsed() >= LIST_RETRY_TIMEOUT => {
                     break error;
                 }
                 Err(_) => tries += 1,
             }
-            // Retrying takes long, but it ends, so it counts as progress.
-            COUNTED.fetch_add(1, Ordering::Relaxed);
-            // Temporary errors, such as a path to the disk that fails over, pass within seconds.
-            std::thread::sleep(LISTED_PAUSE);
+            // Retries are slow but bounded, so they count as progress.
+            SCAN_PROGRESS.fetch_add(1, Ordering::Relaxed);
+            // Transient errors, such as a path failover, clear within seconds.
+            std::thread::sleep(LIST_RETRY_DELAY);
         };
         if self.unreadable.fetch_add(1, Ordering::Relaxed) >= UNREADABLE_MAX {
             return Err(EngineError::io("list", dir, error));
         }
-        tracing::error!(path = %dir.display(), %error, "a directory of chunks cannot be read: its copies do not count");
+        tracing::error!(path = %dir.display(), %error, "cannot read a chunk directory; its replicas are reported as missing");
         Ok(Vec::new())
     }
 }
@@ -247,51 +248,54 @@ fn ids_after(dir: &Path, top: u8, leaf: u8, after: Option<ChunkId>) -> io::Resul
     Ok(ids)
 }
 
-/// State of a chunk's file.
-enum Opened {
-    Good(Held),
-    Bad(ChunkId),
+/// Result of opening a chunk file.
+enum OpenOutcome {
+    Valid(ChunkEntry),
+    Damaged(ChunkId),
     /// Deleted since its directory was read.
-    Gone,
+    Deleted,
 }
 
-fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<Opened, EngineError> {
+fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome, EngineError> {
     let dir = shard::leaf_dir(root, id.0[0], shard::leaf_of(id));
     let path = dir.join(format!("{id}.chunk"));
     let open = || disk::open_file(&path, id);
-    // A chunk that cannot be opened is missing from the page, so its copy counts as lost. A temporary error must not
-    // cause that.
-    let opened = (1..OPENED_MAX).fold(open(), |opened, _| match opened {
+    // A chunk that is omitted from the page counts as lost, so retry transient errors.
+    let opened = (1..OPEN_ATTEMPTS).fold(open(), |opened, _| match opened {
         Err(EngineError::Io { .. }) => open(),
         done => done,
     });
     match opened {
-        Ok((_, facts)) => Ok(Opened::Good(Held {
+        Ok((_, info)) => Ok(OpenOutcome::Valid(ChunkEntry {
             id,
-            file_id: facts.file_id,
-            length: facts.length,
+            file_id: info.file_id,
+            length: info.length,
         })),
-        Err(EngineError::Missing(_)) => Ok(Opened::Gone),
-        Err(EngineError::Corrupt { .. }) => Ok(Opened::Bad(id)),
-        // One unreadable sector must not hide all other chunks. Any other error (no descriptors, no memory) may pass.
-        Err(EngineError::Io { source, .. }) if is_of_one_file(&source) => Ok(Opened::Bad(id)),
-        // Someone may have copied the file back as another user. It counts again as soon as a check can read it.
+        Err(EngineError::Missing(_)) => Ok(OpenOutcome::Deleted),
+        Err(EngineError::Corrupt { .. }) => Ok(OpenOutcome::Damaged(id)),
+        // One unreadable sector must not hide all other chunks. Other errors (out of descriptors or
+        // memory) may be transient and fail the page.
+        Err(EngineError::Io { source, .. }) if is_file_error(&source) => Ok(OpenOutcome::Damaged(id)),
+        // The file may have been restored with the wrong owner. The replica is reported again once
+        // verification can read it.
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
             if forbidden.fetch_add(1, Ordering::Relaxed) >= FORBIDDEN_MAX {
-                let many = io::Error::other("this process may not read the files of many chunks");
+                let many = io::Error::other("permission denied for many chunk files");
                 return Err(EngineError::io("list", dir, many));
             }
-            tracing::error!(path = %path.display(), "this process may not read a chunk's file, so the copy does not count: change its owner");
-            Ok(Opened::Bad(id))
+            tracing::error!(path = %path.display(), "cannot read a chunk file: permission denied; the replica is reported as missing \
+             until its owner is corrected");
+            Ok(OpenOutcome::Damaged(id))
         }
         Err(error) => Err(error),
     }
 }
 
-/// Whether an error may affect only one file, whose sectors or inode are bad, rather than all files.
-pub(super) fn is_of_one_file(error: &io::Error) -> bool {
-    // The last three are what ext4 and XFS return for metadata with a wrong checksum, for inconsistent metadata, and
-    // for a bad sector below it. Missing permissions are not included: the error passes when someone restores them.
+/// Returns whether an error may be limited to one file, such as a bad sector or inode.
+pub(super) fn is_file_error(error: &io::Error) -> bool {
+    // ext4 and XFS return the last three for a metadata checksum error, inconsistent metadata and a
+    // bad sector under metadata. Permission errors are excluded because they do not indicate
+    // damage.
     matches!(
         error.raw_os_error(),
         Some(libc::EIO | libc::EISDIR | libc::EBADMSG | libc::EUCLEAN | libc::ENODATA)
@@ -303,9 +307,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_directory_that_cannot_be_read_does_not_hide_the_others_but_many_are_the_disk() {
+    fn few_unreadable_directories_are_skipped_but_many_fail() {
         let dir = Path::new("/chunks/00");
-        let lister = Lister::default();
+        let lister = DirLister::default();
         let fails =
             |errno: i32| move |_: &Path| Err::<Vec<u8>, _>(io::Error::from_raw_os_error(errno));
         let passes = std::cell::Cell::new(0);
@@ -321,14 +325,14 @@ mod tests {
         for errno in [libc::EMFILE, libc::EACCES] {
             assert!(
                 lister.list(dir, fails(errno)).is_err(),
-                "that is not the directory's"
+                "the error is not specific to the directory"
             );
         }
         for _ in 0..UNREADABLE_MAX {
             assert!(
                 lister
                     .list(dir, fails(libc::EIO))
-                    .expect("left out")
+                    .expect("skipped")
                     .is_empty()
             );
         }

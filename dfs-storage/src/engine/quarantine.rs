@@ -1,11 +1,11 @@
-//! Bad copies that are kept for inspection.
+//! The quarantine directory, which keeps corrupt replicas for inspection.
 //!
 //! ```text
 //! DIR/quarantine/<id>-<milliseconds since the Unix epoch>-<random>.bad
 //! ```
 //!
-//! A copy is moved here by a rename, so it takes no additional space and stays complete. It is no longer served and no
-//! longer counts as a chunk of this node, so a good copy may take its old place at once.
+//! A replica is moved here by a rename, so it needs no extra space. It is no longer served or
+//! reported, and an intact replica can replace it immediately.
 
 use std::{
     ffi::OsStr,
@@ -17,69 +17,68 @@ use std::{
 
 use dfs_common::{
     ChunkId,
-    crash::{self, Point},
-    durable,
+    failpoint::{self, Failpoint},
+    atomic_file,
 };
 
-/// A bad copy that was set aside.
+/// A replica in quarantine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SetAside {
-    /// The chunk that it is a copy of.
+pub struct QuarantinedFile {
+    /// Chunk id.
     pub id: ChunkId,
-    /// When it was set aside, by the wall clock.
+    /// Wall-clock time at which the replica was quarantined.
     pub at: SystemTime,
     /// Size of the file in bytes.
     pub bytes: u64,
     path: PathBuf,
 }
 
-impl SetAside {
-    /// Its file.
+impl QuarantinedFile {
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// The quarantine of one data directory.
+/// The quarantine of one volume.
 #[derive(Debug)]
 pub(super) struct Quarantine {
     dir: PathBuf,
-    copies: AtomicU64,
+    replicas: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl Quarantine {
-    /// The quarantine in `dir`, which exists.
+    /// Opens the quarantine in `dir`, which must exist.
     pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
         let quarantine = Self {
             dir,
-            copies: AtomicU64::new(0),
+            replicas: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
         };
         let kept = quarantine.list()?;
         quarantine
-            .copies
+            .replicas
             .store(kept.len() as u64, Ordering::Relaxed);
         quarantine
             .bytes
-            .store(kept.iter().map(|copy| copy.bytes).sum(), Ordering::Relaxed);
+            .store(kept.iter().map(|replica| replica.bytes).sum(), Ordering::Relaxed);
         Ok(quarantine)
     }
 
-    /// Number of copies in it, and their bytes.
+    /// Returns the number of quarantined replicas and their total bytes.
     pub(super) fn size(&self) -> (u64, u64) {
         (
-            self.copies.load(Ordering::Relaxed),
+            self.replicas.load(Ordering::Relaxed),
             self.bytes.load(Ordering::Relaxed),
         )
     }
 
-    /// Moves the file of a copy here.
-    pub(super) fn take(&self, file: &Path, id: ChunkId, bytes: u64) -> io::Result<()> {
-        self.take_and(durable::sync_parent, file, id, bytes)
+    /// Moves a chunk file into the quarantine.
+    pub(super) fn insert(&self, file: &Path, id: ChunkId, bytes: u64) -> io::Result<()> {
+        self.insert_with_sync(atomic_file::sync_parent, file, id, bytes)
     }
 
-    fn take_and(
+    fn insert_with_sync(
         &self,
         sync: impl Fn(&Path) -> io::Result<()>,
         file: &Path,
@@ -93,65 +92,65 @@ impl Quarantine {
         let name = format!("{id}-{ms:013}-{:08x}.bad", rand::random::<u32>());
         let kept = self.dir.join(name);
         fs::rename(file, &kept).or_else(|error| {
-            // Someone has removed the quarantine directory.
+            // Recreate the quarantine directory if it was removed externally.
             if error.kind() != io::ErrorKind::NotFound || self.dir.exists() {
                 return Err(error);
             }
             fs::create_dir(&self.dir)?;
-            durable::sync_parent(&self.dir)?;
+            atomic_file::sync_parent(&self.dir)?;
             fs::rename(file, &kept)
         })?;
-        crash::point(Point::QuarantineRenamed);
-        self.copies.fetch_add(1, Ordering::Relaxed);
+        failpoint::hit(Failpoint::QuarantineRenamed);
+        self.replicas.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // The copy has left its place in any case. A crash may bring it back, and then it is found to be bad again.
+        // The rename has succeeded. If a crash undoes it, the corruption is detected again.
         if let Err(error) = sync(&kept).and_then(|()| sync(file)) {
-            tracing::warn!(chunk = %id, %error, "a bad copy was moved to quarantine, but not durably");
+            tracing::warn!(chunk = %id, %error, "cannot sync the move of a corrupt replica to quarantine");
         }
         Ok(())
     }
 
-    /// All copies in it, oldest first. Foreign files are skipped.
-    pub(super) fn list(&self) -> io::Result<Vec<SetAside>> {
+    /// Lists all quarantined replicas, oldest first. Skips foreign files.
+    pub(super) fn list(&self) -> io::Result<Vec<QuarantinedFile>> {
         let mut kept = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let Some((id, at)) = parse(&entry.file_name()) else {
                 continue;
             };
-            // Bad copies may lie on bad sectors. One that cannot even be examined must not make the disk unusable.
+            // The inode may be on a bad sector, which must not fail the volume.
             let bytes = entry.metadata().map_or(0, |meta| meta.len());
-            kept.push(SetAside {
+            kept.push(QuarantinedFile {
                 id,
                 at,
                 bytes,
                 path: entry.path(),
             });
         }
-        kept.sort_by_key(|copy| (copy.at, copy.id));
+        kept.sort_by_key(|replica| (replica.at, replica.id));
         Ok(kept)
     }
 
-    /// Deletes a copy; succeeds if it is already gone.
-    pub(super) fn remove(&self, copy: &SetAside) -> io::Result<()> {
-        match fs::remove_file(&copy.path) {
+    /// Deletes a quarantined replica. Idempotent.
+    pub(super) fn remove(&self, replica: &QuarantinedFile) -> io::Result<()> {
+        match fs::remove_file(&replica.path) {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(e) => return Err(e),
         }
-        self.forget(copy);
+        self.uncount(replica);
         Ok(())
     }
 
-    /// Stops counting a copy that has left.
-    pub(super) fn forget(&self, copy: &SetAside) {
+    /// Subtracts a replica that has left the quarantine from the counters.
+    pub(super) fn uncount(&self, replica: &QuarantinedFile) {
         let sub = |value: &AtomicU64, by: u64| {
             let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
                 Some(now.saturating_sub(by))
             });
         };
-        sub(&self.copies, 1);
-        sub(&self.bytes, copy.bytes);
+        sub(&self.replicas, 1);
+        sub(&self.bytes, replica.bytes);
     }
 }
 
@@ -168,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_counted_listed_and_removed() {
+    fn replicas_are_counted_listed_and_removed() {
         let tmp = tempfile::tempdir().expect("tmp");
         let dir = tmp.path().join("quarantine");
         fs::create_dir(&dir).expect("mkdir");
@@ -177,7 +176,7 @@ mod tests {
         let file = tmp.path().join("x.chunk");
         for n in 0..3 {
             fs::write(&file, vec![n; 10]).expect("write");
-            quarantine.take(&file, ChunkId([1; 32]), 10).expect("taken");
+            quarantine.insert(&file, ChunkId([1; 32]), 10).expect("taken");
             assert!(!file.exists());
         }
         assert_eq!(quarantine.size(), (3, 30));
@@ -186,18 +185,18 @@ mod tests {
             kept.len() == 3
                 && kept
                     .iter()
-                    .all(|copy| copy.id == ChunkId([1; 32]) && copy.bytes == 10)
+                    .all(|replica| replica.id == ChunkId([1; 32]) && replica.bytes == 10)
         );
         fs::write(&file, b"").expect("write");
         let no_descriptors = |_: &Path| Err(io::Error::from_raw_os_error(libc::EMFILE));
         quarantine
-            .take_and(no_descriptors, &file, ChunkId([2; 32]), 0)
-            .expect("it was moved");
+            .insert_with_sync(no_descriptors, &file, ChunkId([2; 32]), 0)
+            .expect("the rename succeeded");
         quarantine
             .remove(&quarantine.list().expect("lists")[3])
             .expect("removed");
         quarantine.remove(&kept[0]).expect("removed");
-        quarantine.remove(&kept[0]).expect("is gone");
+        quarantine.remove(&kept[0]).expect("removal is idempotent");
         assert_eq!(
             (quarantine.size(), quarantine.list().expect("lists").len()),
             ((2, 20), 2)

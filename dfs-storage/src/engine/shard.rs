@@ -1,11 +1,13 @@
-//! Where the file of a chunk is: `chunks/xx/0y/<64 hexadecimal digits>.chunk`. The first three digits of the id choose
-//! one of 256 * 16 directories, so that reading a directory stays fast: ten million chunks are 2,500 per directory.
-//! More directories would make small chunks expensive. The first chunk in a directory costs a mkdir and two more
-//! fsyncs, and with 256 * 256 directories this would apply to nearly all of the first tens of thousands.
+//! The directory layout of chunk files: `chunks/xx/0y/<64 hexadecimal digits>.chunk`.
 //!
-//! Directories are created on demand. A new chunk is durable only if its directory is, and all directories above it up
-//! to the root of the tree. A bitmap records which ones are known to be durable, so that their parents are synced once
-//! and not for every chunk.
+//! The first three digits of the id select one of 256 * 16 directories, so ten million chunks are
+//! 2,500 per directory. More directories would slow down small chunks: the first chunk in a
+//! directory costs a mkdir and two extra fsyncs, which with 256 * 256 directories would apply to
+//! nearly all of the first tens of thousands of chunks.
+//!
+//! Directories are created on demand. A chunk is durable only if all directories on its path are. A
+//! bitmap records which directories are known to be durable, so their parents are synced once
+//! rather than for every chunk.
 
 use std::{
     fs::{self, File},
@@ -17,32 +19,32 @@ use std::{
 
 use dfs_common::{
     ChunkId,
-    crash::{self, Point},
-    durable,
+    failpoint::{self, Failpoint},
+    atomic_file,
 };
 
 /// The tree of chunk directories.
 #[derive(Debug)]
-pub(super) struct Shards {
+pub(super) struct ShardTree {
     root: PathBuf,
     /// For each second-level directory: whether its entry in the parent, and the parent's entry in the root, are
     /// durable.
     durable: Vec<AtomicBool>,
     /// For each first byte: whether the directory's entry in the root is durable.
     durable_tops: Vec<AtomicBool>,
-    /// Whether directories that had contained chunks were found removed.
-    is_reduced: AtomicBool,
+    /// Whether directories that contained chunks were found removed.
+    dirs_removed: AtomicBool,
 }
 
-impl Shards {
-    /// The tree under `root`, which exists.
+impl ShardTree {
+    /// Creates the state for the tree under `root`, which must exist.
     pub(super) fn new(root: PathBuf) -> Self {
         let flags = |count| (0..count).map(|_| AtomicBool::new(false)).collect();
         Self {
             root,
             durable: flags(1 << 12),
             durable_tops: flags(1 << 8),
-            is_reduced: AtomicBool::new(false),
+            dirs_removed: AtomicBool::new(false),
         }
     }
 
@@ -50,8 +52,8 @@ impl Shards {
         &self.root
     }
 
-    /// Looks for first-level directories that have been removed.
-    pub(super) fn look(&self) -> io::Result<()> {
+    /// Scans for first-level directories that were removed externally.
+    pub(super) fn scan_for_removed(&self) -> io::Result<()> {
         let was_there = |top: &usize| self.durable_tops[*top].load(Ordering::Acquire);
         let known: Vec<usize> = (0..self.durable_tops.len()).filter(was_there).collect();
         let found = subdirs(&self.root)?;
@@ -59,25 +61,25 @@ impl Shards {
             .into_iter()
             .filter(|top| found.iter().all(|found| usize::from(*found) != *top))
         {
-            self.forget(top, 0..16);
+            self.mark_removed(top, 0..16);
         }
         Ok(())
     }
 
-    /// Notes that directories were removed. They have to be created and synced again, and the chunks in them are
-    /// missing.
-    fn forget(&self, top: usize, leaves: Range<usize>) {
+    /// Records that directories were removed. They must be created and synced again, and their
+    /// chunks are missing.
+    fn mark_removed(&self, top: usize, leaves: Range<usize>) {
         leaves.for_each(|leaf| self.durable[top << 4 | leaf].store(false, Ordering::Release));
         self.durable_tops[top].store(false, Ordering::Release);
-        self.is_reduced.store(true, Ordering::Release);
+        self.dirs_removed.store(true, Ordering::Release);
     }
 
-    /// Whether directories were found removed since the last call.
-    pub(super) fn was_reduced(&self) -> bool {
-        self.is_reduced.swap(false, Ordering::AcqRel)
+    /// Returns whether directories were found removed since the last call.
+    pub(super) fn take_dirs_removed(&self) -> bool {
+        self.dirs_removed.swap(false, Ordering::AcqRel)
     }
 
-    /// Path of a chunk's file.
+    /// Returns the path of a chunk file.
     pub(super) fn file(&self, id: ChunkId) -> PathBuf {
         let mut path = self.leaf(id);
         path.push(format!("{id}.chunk"));
@@ -88,42 +90,42 @@ impl Shards {
         leaf_dir(&self.root, id.0[0], leaf_of(id))
     }
 
-    /// Notes that a directory was found at start, after everything had been synced.
+    /// Marks a directory as durable. Used by the startup scan, after `syncfs`.
     pub(super) fn mark_durable(&self, top: u8, leaf: u8) {
         self.durable[index(top, leaf)].store(true, Ordering::Release);
         self.durable_tops[usize::from(top)].store(true, Ordering::Release);
     }
 
-    /// Moves a synced file to its place and makes the move durable. The order matters: create the directories, rename
-    /// the file, then fsync from the leaf upwards. The first fsync usually commits everything.
-    pub(super) fn publish(&self, tmp: &Path, id: ChunkId) -> io::Result<()> {
-        self.place(tmp, id)?;
-        crash::point(Point::ChunkRenamed);
+    /// Durably renames a synced file into place: creates the directories, renames the file, then
+    /// syncs from the leaf upwards. The first fsync usually commits everything.
+    pub(super) fn commit(&self, tmp: &Path, id: ChunkId) -> io::Result<()> {
+        self.rename_into_place(tmp, id)?;
+        failpoint::hit(Failpoint::ChunkRenamed);
         self.sync(id).inspect_err(|_| {
             let file = self.file(id);
-            // The chunk may or may not be durable. The writer is told that it failed, so it must not be found later.
+            // The chunk may not be durable. The write fails, so the file must not be found later.
             if let Err(error) = fs::remove_file(&file) {
                 tracing::warn!(path = %file.display(), %error, "cannot remove a chunk that could not be synced");
             }
         })
     }
 
-    /// Moves a file to its place, and creates the directories for it. A crash may undo this before [`Self::sync`].
-    pub(super) fn place(&self, from: &Path, id: ChunkId) -> io::Result<()> {
+    /// Renames a file into place, creating its directories. Not durable until [`Self::sync`].
+    pub(super) fn rename_into_place(&self, from: &Path, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
         let file = self.file(id);
         let known = &self.durable[index(id.0[0], leaf_of(id))];
         if !known.load(Ordering::Acquire) {
-            make_leaf(&leaf)?;
+            create_leaf(&leaf)?;
         }
         if let Err(error) = fs::rename(from, &file) {
             if error.kind() != io::ErrorKind::NotFound {
                 return Err(error);
             }
-            // Someone has removed the directory.
+            // The directory was removed externally.
             let number = usize::from(leaf_of(id));
-            self.forget(id.0[0].into(), number..number + 1);
-            make_leaf(&leaf)?;
+            self.mark_removed(id.0[0].into(), number..number + 1);
+            create_leaf(&leaf)?;
             fs::rename(from, &file)?;
         }
         Ok(())
@@ -133,12 +135,12 @@ impl Shards {
     pub(super) fn sync(&self, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
         let known = &self.durable[index(id.0[0], leaf_of(id))];
-        durable::sync_dir(&leaf)?;
+        atomic_file::sync_dir(&leaf)?;
         if !known.load(Ordering::Acquire) {
-            durable::sync_parent(&leaf)?;
+            atomic_file::sync_parent(&leaf)?;
             let known_top = &self.durable_tops[usize::from(id.0[0])];
             if !known_top.load(Ordering::Acquire) {
-                durable::sync_dir(&self.root)?;
+                atomic_file::sync_dir(&self.root)?;
                 known_top.store(true, Ordering::Release);
             }
             known.store(true, Ordering::Release);
@@ -147,9 +149,10 @@ impl Shards {
     }
 }
 
-/// Creates a second-level directory and the one above it, but not the root. If the root is gone, the disk was unmounted
-/// or emptied. Chunks in a new root would lie beside the disk, or be in the way when it returns.
-fn make_leaf(leaf: &Path) -> io::Result<()> {
+/// Creates a second-level directory and its parent, but never the root. A missing root means that
+/// the disk was unmounted or wiped, and chunks in a new root would be written to the wrong file
+/// system.
+fn create_leaf(leaf: &Path) -> io::Result<()> {
     for dir in leaf.parent().into_iter().chain([leaf]) {
         match fs::create_dir(dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -159,7 +162,7 @@ fn make_leaf(leaf: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The second-level directory of a chunk: 0 to 15, in id order.
+/// Returns the second-level directory of a chunk: 0 to 15, in id order.
 pub(super) fn leaf_of(id: ChunkId) -> u8 {
     id.0[1] >> 4
 }
@@ -210,7 +213,7 @@ fn hex_byte(text: &str) -> Option<u8> {
     }
 }
 
-/// The chunk whose file in the directory of `top` and `leaf` has this name; `None` for foreign files.
+/// Parses a file name in the directory `top`/`leaf`. Returns `None` for foreign files.
 pub(super) fn chunk_of(name: &std::ffi::OsStr, top: u8, leaf: u8) -> Option<ChunkId> {
     let digits = name.to_str()?.strip_suffix(".chunk")?;
     if digits.bytes().any(|b| b.is_ascii_uppercase()) {
@@ -224,7 +227,7 @@ pub(super) fn chunk_of(name: &std::ffi::OsStr, top: u8, leaf: u8) -> Option<Chun
 pub(super) fn sync_file_system(dir: &Path) -> io::Result<()> {
     use std::os::fd::AsRawFd as _;
     let file = File::open(dir)?;
-    // SAFETY: the descriptor is open for the whole call and syncfs touches no memory of ours.
+    // SAFETY: the descriptor is open for the whole call, which accesses no memory.
     match unsafe { libc::syncfs(file.as_raw_fd()) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -236,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_taken_only_in_their_own_directory() {
+    fn names_are_valid_only_in_their_own_directory() {
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
         let name = std::ffi::OsString::from(format!("{id}.chunk"));
         assert_eq!(chunk_of(&name, id.0[0], leaf_of(id)), Some(id));
@@ -254,23 +257,23 @@ mod tests {
     }
 
     #[test]
-    fn removed_directories_are_made_again_but_not_that_of_a_disk_that_has_gone() {
+    fn removed_directories_are_recreated_except_the_root() {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("chunks");
         let tmp = dir.path().join("tmp");
         let id = ChunkId::derive(dfs_common::FileId([1; 16]), 0, 0);
-        let shards = Shards::new(root.clone());
+        let shards = ShardTree::new(root.clone());
         fs::create_dir(&root).expect("mkdir");
-        let publish = || {
+        let commit = || {
             fs::write(&tmp, b"x").expect("write");
-            shards.publish(&tmp, id)
+            shards.commit(&tmp, id)
         };
-        publish().expect("published");
+        commit().expect("published");
         fs::remove_dir_all(shards.leaf(id).parent().expect("two levels")).expect("removed");
-        publish().expect("published again");
+        commit().expect("committed again");
         fs::remove_dir_all(&root).expect("removed");
         assert_eq!(
-            publish().expect_err("nowhere to").kind(),
+            commit().expect_err("the root is missing").kind(),
             io::ErrorKind::NotFound
         );
         assert!(!root.exists());

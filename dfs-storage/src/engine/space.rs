@@ -1,7 +1,8 @@
-//! Keeps account of the space on a disk.
+//! Space accounting for a volume.
 //!
-//! Used bytes and chunks are counted at start and then kept in memory, so a query costs one statvfs. Space for writes
-//! in progress is reserved, so that many simultaneous writers cannot exceed the limit together.
+//! Used bytes and chunks are counted at startup and then maintained in memory, so a query costs one
+//! `statvfs`. Writes reserve their space in advance, so concurrent writers cannot exceed the limit
+//! together.
 
 use std::{
     io,
@@ -14,13 +15,13 @@ use std::{
 
 use super::EngineError;
 
-/// Largest default reserve in bytes: enough for the logs and directories of any node.
+/// Upper bound of the default reserve, in bytes; enough for the logs and directories of any node.
 const RESERVE_MAX: u64 = 1 << 30;
 
-/// Space and chunks of an engine.
+/// Space usage of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Usage {
-    /// Bytes of chunks that this node can hold: those used and those available.
+pub struct SpaceUsage {
+    /// Used plus free bytes.
     pub capacity_bytes: u64,
     /// Bytes of chunk files.
     pub used_bytes: u64,
@@ -30,22 +31,22 @@ pub struct Usage {
     pub chunks: u64,
 }
 
-/// Counters and limits of one data directory.
+/// Space counters and limits of one volume.
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct SpaceTracker {
     dir: PathBuf,
-    /// Most bytes of chunks; `None`: the whole file system.
+    /// Maximum bytes of chunks; `None` for the size of the file system.
     capacity: Option<u64>,
-    /// Bytes to leave free on the file system; `None`: the default.
+    /// Bytes to leave free on the file system; `None` for the default.
     reserve: Option<u64>,
-    /// Number of this node's data directories on the file system.
+    /// Number of this node's volumes on the file system.
     share: u64,
     used: AtomicU64,
     chunks: AtomicU64,
     reserved: AtomicU64,
 }
 
-impl Space {
+impl SpaceTracker {
     pub(super) fn new(
         dir: PathBuf,
         capacity: Option<u64>,
@@ -70,7 +71,7 @@ impl Space {
     }
 
     pub(super) fn remove(&self, bytes: u64, chunks: u64) {
-        // If someone has added files by hand, they may not have been counted. The counters must not wrap below zero.
+        // Files added externally were never counted, so the counters must saturate at zero.
         let sub = |value: &AtomicU64, by: u64| {
             let _ = value.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
                 Some(now.saturating_sub(by))
@@ -80,7 +81,7 @@ impl Space {
         sub(&self.chunks, chunks);
     }
 
-    /// Number of chunks, and their bytes.
+    /// Returns the number of chunks and their total bytes.
     pub(super) fn counts(&self) -> (u64, u64) {
         (
             self.chunks.load(Ordering::Relaxed),
@@ -88,22 +89,22 @@ impl Space {
         )
     }
 
-    pub(super) fn usage(&self) -> io::Result<Usage> {
-        let disk = file_system(&self.dir)?;
+    pub(super) fn usage(&self) -> io::Result<SpaceUsage> {
+        let disk = statvfs(&self.dir)?;
         let total = disk.f_blocks * disk.f_frsize;
         let (chunks, used) = self.counts();
-        let files = Files {
+        let files = InodeCounts {
             total: disk.f_files,
             free: disk.f_favail,
         };
         let available =
-            (disk.f_bavail * disk.f_frsize).min(files.room(total, used.checked_div(chunks)));
+            (disk.f_bavail * disk.f_frsize).min(files.usable_bytes(total, used.checked_div(chunks)));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
         let free = (available / self.share)
             .min(capacity.saturating_sub(used))
             .saturating_sub(reserve);
-        Ok(Usage {
+        Ok(SpaceUsage {
             capacity_bytes: used + free,
             used_bytes: used,
             available_bytes: free.saturating_sub(self.reserved.load(Ordering::Relaxed)),
@@ -115,11 +116,11 @@ impl Space {
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation, EngineError> {
         let usage = self
             .usage()
-            .map_err(|e| EngineError::io("ask for free space of", &self.dir, e))?;
+            .map_err(|e| EngineError::io("query the free space of", &self.dir, e))?;
         if usage.available_bytes < bytes {
             return Err(EngineError::NoSpace {
                 path: self.dir.clone(),
-                wanted: bytes,
+                requested: bytes,
                 available: usage.available_bytes,
             });
         }
@@ -131,33 +132,35 @@ impl Space {
     }
 }
 
-/// What the file system of `path` tells about itself.
-pub(crate) fn file_system(path: &Path) -> io::Result<libc::statvfs> {
+/// Calls `statvfs` on `path`.
+pub(crate) fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
     use std::os::unix::ffi::OsStrExt as _;
     let path = std::ffi::CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
     let mut out = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path is a C string and `out` has room for the answer.
+    // SAFETY: `path` is NUL-terminated and `out` is valid for writes.
     if unsafe { libc::statvfs(path.as_ptr(), out.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the call succeeded, so it has filled all of `out`.
+    // SAFETY: the call succeeded, so it initialized `out`.
     Ok(unsafe { out.assume_init() })
 }
 
-/// Number of files that a file system can hold, as ext4 determines when it is made; 0 if it has no such limit.
+/// Inode counts of a file system. `total` is 0 if the file system has no inode limit.
 #[derive(Clone, Copy, Debug)]
-struct Files {
+struct InodeCounts {
     total: u64,
     free: u64,
 }
 
-impl Files {
-    /// Bytes of chunks for which there are files, on a disk of `disk` bytes whose chunks have `average` bytes.
+impl InodeCounts {
+    /// Estimates how many bytes of chunks the free inodes can hold, given the file system size and
+    /// the `average` chunk size in bytes.
     ///
-    /// The next chunks may be larger or smaller. While most files are free, little is known, and the disk is expected to
-    /// run out of bytes and files at the same time. The fewer are free, the more the average counts. So a few small
-    /// chunks do not make an empty disk look small, large chunks are never limited, and without files there is no room.
-    fn room(self, disk: u64, average: Option<u64>) -> u64 {
+    /// While most inodes are free, the estimate assumes that bytes and inodes run out together. The
+    /// fewer are free, the more weight the observed average has. A few small chunks therefore do
+    /// not make an empty disk look small, large chunks are never limited, and the result is 0 when
+    /// no inode is free.
+    fn usable_bytes(self, disk: u64, average: Option<u64>) -> u64 {
         if self.total == 0 {
             return u64::MAX;
         }
@@ -169,10 +172,10 @@ impl Files {
     }
 }
 
-/// Bytes that are reserved until this is dropped.
+/// Space that is reserved until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    space: Arc<Space>,
+    space: Arc<SpaceTracker>,
     bytes: u64,
 }
 
@@ -187,42 +190,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_full_when_it_can_hold_no_more_files() {
+    fn free_inodes_limit_usable_space() {
         let disk = 1_u64 << 40;
         let total = 1_u64 << 26;
-        let room = |used: u64, average| {
-            Files {
+        let usable_bytes = |used: u64, average| {
+            InodeCounts {
                 total,
                 free: total - used,
             }
-            .room(disk, average)
+            .usable_bytes(disk, average)
         };
-        let percent = |used: u64, average| room(used, Some(average)) * 100 / disk;
-        assert_eq!(room(0, None), disk, "an empty disk has all its room");
-        assert_eq!(percent(1000, 1), 99, "as has one with a few small chunks");
+        let percent = |used: u64, average| usable_bytes(used, Some(average)) * 100 / disk;
+        assert_eq!(usable_bytes(0, None), disk, "an empty disk is not limited");
+        assert_eq!(percent(1000, 1), 99, "a few small chunks barely matter");
         for average in [17 << 10, 1 << 20, 4 << 20] {
             for used in [1, total / 100, total / 4].map(|used| used.min(disk / average)) {
                 assert!(
-                    room(used, Some(average)) >= disk - used * average,
+                    usable_bytes(used, Some(average)) >= disk - used * average,
                     "{used} chunks of {average} bytes"
                 );
             }
         }
-        // The disk has 16 KiB for each file. When half of them have 4 KiB, the others are likely to need an eighth of it.
+        // The disk has 16 KiB per inode. When half of the inodes hold 4 KiB each, the rest will
+        // probably need an eighth of the disk.
         let shares = [1, 2, 3, 4].map(|quarters| percent(total / 4 * quarters, 4 << 10));
         assert_eq!(shares, [60, 31, 10, 0]);
-        assert_eq!(room(total, Some(1 << 20)), 0);
+        assert_eq!(usable_bytes(total, Some(1 << 20)), 0);
         assert_eq!(
-            Files { total: 0, free: 0 }.room(disk, None),
+            InodeCounts { total: 0, free: 0 }.usable_bytes(disk, None),
             u64::MAX,
-            "it has no such limit"
+            "no inode limit"
         );
     }
 
     #[test]
-    fn reservations_count_until_they_end() {
+    fn reservations_count_until_dropped() {
         let dir = tempfile::tempdir().expect("tmp");
-        let space = Arc::new(Space::new(dir.path().into(), Some(1000), Some(100), 1));
+        let space = Arc::new(SpaceTracker::new(dir.path().into(), Some(1000), Some(100), 1));
         let first = space.reserve(600).expect("fits");
         assert!(matches!(
             space.reserve(400),

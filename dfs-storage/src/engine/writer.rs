@@ -1,5 +1,6 @@
-//! Writes a chunk to disk: temporary file, check of each block, footer, fdatasync, rename, fsync of the directory.
-//! Large chunks bypass the page cache (see [`super::direct`]).
+//! Writes a chunk file: create a temporary file, verify and write each block, append the footer,
+//! fdatasync, rename, fsync the directory. Large chunks bypass the page cache (see
+//! [`super::direct`]).
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -11,69 +12,69 @@ use std::{
 use bytes::Bytes;
 use dfs_common::{
     checksum::BlockVerifier,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 
 use super::{
-    ChunkFacts, ChunkWriter, EngineError, Finished,
-    direct::{self, DIRECT_BYTES_MIN, Tail},
-    disk::Shared,
+    ChunkInfo, ChunkWriter, EngineError, WriteOutcome,
+    direct::{self, DIRECT_BYTES_MIN, DirectWriter},
+    disk::EngineInner,
     footer,
     space::Reservation,
 };
 
-/// Most pieces in one writev (IOV_MAX on Linux).
+/// Maximum number of slices per `writev` (`IOV_MAX` on Linux).
 const SLICES_MAX: usize = 1024;
 
-/// A temporary file that is removed unless it was published.
+/// A temporary file that is removed on drop unless it was committed.
 #[derive(Debug)]
 struct TmpFile {
     path: PathBuf,
-    published: bool,
+    committed: bool,
 }
 
 impl Drop for TmpFile {
     fn drop(&mut self) {
-        if !self.published
+        if !self.committed
             && let Err(error) = fs::remove_file(&self.path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a temporary file; the next start does");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove a temporary file; it will be removed at the next start");
         }
     }
 }
 
 /// Writes one chunk.
 #[derive(Debug)]
-pub(super) struct DiskWriter {
-    shared: Arc<Shared>,
-    facts: ChunkFacts,
+pub(super) struct ChunkFileWriter {
+    shared: Arc<EngineInner>,
+    info: ChunkInfo,
     file: File,
     /// Present if the file bypasses the page cache.
-    direct: Option<Tail>,
+    direct: Option<DirectWriter>,
     tmp: TmpFile,
     verifier: Option<BlockVerifier>,
     written: u64,
     _reservation: Reservation,
 }
 
-impl DiskWriter {
-    pub(super) fn create(shared: Arc<Shared>, facts: ChunkFacts) -> Result<Self, EngineError> {
-        let reservation = shared.space.reserve(footer::file_bytes(facts.length))?;
+impl ChunkFileWriter {
+    pub(super) fn create(shared: Arc<EngineInner>, info: ChunkInfo) -> Result<Self, EngineError> {
+        let reservation = shared.space.reserve(footer::file_bytes(info.length))?;
         let path = shared
             .tmp
-            .join(format!("{}-{:08x}", facts.id, rand::random::<u32>()));
-        let large = facts.length >= DIRECT_BYTES_MIN;
+            .join(format!("{}-{:08x}", info.id, rand::random::<u32>()));
+        let large = info.length >= DIRECT_BYTES_MIN;
         let (file, direct) =
             create_file(&path, large).map_err(|e| EngineError::io("create", &path, e))?;
-        let verifier = Some(BlockVerifier::new(facts.block_crcs.clone()));
+        let verifier = Some(BlockVerifier::new(info.block_crcs.clone()));
         let tmp = TmpFile {
             path,
-            published: false,
+            committed: false,
         };
         Ok(Self {
             shared,
-            facts,
+            info,
             file,
             direct,
             tmp,
@@ -104,9 +105,9 @@ impl DiskWriter {
     }
 }
 
-fn create_file(path: &Path, large: bool) -> io::Result<(File, Option<Tail>)> {
+fn create_file(path: &Path, large: bool) -> io::Result<(File, Option<DirectWriter>)> {
     if large && let Some(file) = direct::create(path)? {
-        return Ok((file, Some(Tail::default())));
+        return Ok((file, Some(DirectWriter::default())));
     }
     OpenOptions::new()
         .write(true)
@@ -115,14 +116,14 @@ fn create_file(path: &Path, large: bool) -> io::Result<(File, Option<Tail>)> {
         .map(|file| (file, None))
 }
 
-impl ChunkWriter for DiskWriter {
+impl ChunkWriter for ChunkFileWriter {
     fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
-        let id = self.facts.id;
+        let id = self.info.id;
         self.written += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-        if self.written > u64::from(self.facts.length) {
+        if self.written > u64::from(self.info.length) {
             return Err(EngineError::Length {
                 id,
-                expected: self.facts.length.into(),
+                expected: self.info.length.into(),
                 found: self.written,
             });
         }
@@ -133,40 +134,40 @@ impl ChunkWriter for DiskWriter {
         for piece in pieces {
             verifier
                 .update(piece)
-                .map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
+                .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
         }
         self.write_all(pieces)
             .map_err(|e| EngineError::io("write", &self.tmp.path, e))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Finished, EngineError> {
-        let id = self.facts.id;
-        if self.written != u64::from(self.facts.length) {
+    fn finish(mut self: Box<Self>) -> Result<WriteOutcome, EngineError> {
+        let id = self.info.id;
+        if self.written != u64::from(self.info.length) {
             return Err(EngineError::Length {
                 id,
-                expected: self.facts.length.into(),
+                expected: self.info.length.into(),
                 found: self.written,
             });
         }
         let verifier = self.verifier.take().expect("finish runs once");
         verifier
             .finish()
-            .map_err(|mismatch| EngineError::Damaged { id, mismatch })?;
+            .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
         let io_error = |action| {
             let path = self.tmp.path.clone();
             move |e| EngineError::io(action, path, e)
         };
-        let footer = footer::encode(&self.facts);
+        let footer = footer::encode(&self.info);
         match self.direct.take() {
             Some(tail) => tail.finish(&self.file, &footer),
             None => self.file.write_all(&footer),
         }
         .map_err(io_error("write the footer of"))?;
-        crash::point(Point::ChunkWritten);
+        failpoint::hit(Failpoint::ChunkWritten);
         self.file.sync_data().map_err(io_error("sync"))?;
-        crash::point(Point::ChunkSynced);
-        let finished = self.shared.publish(&self.tmp.path, &self.facts)?;
-        self.tmp.published = finished == Finished::New;
-        Ok(finished)
+        failpoint::hit(Failpoint::ChunkSynced);
+        let outcome = self.shared.commit(&self.tmp.path, &self.info)?;
+        self.tmp.committed = outcome == WriteOutcome::Created;
+        Ok(outcome)
     }
 }

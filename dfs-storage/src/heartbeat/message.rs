@@ -1,127 +1,128 @@
-//! Builds the heartbeat message.
+//! Builds the heartbeat request.
 
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, disk::DiskReport};
+use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, disk_report::DiskReport};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{HeartbeatRequest, HeldChunk, InventoryPage, QuarantinedCopy},
+    v1::{HeartbeatRequest, ChunkEntry, ChunkReportPage, QuarantinedReplica},
 };
 
 use crate::{
-    changes::BadCopy,
-    engine::{ChunkEngine as _, Held, Page, Usage},
-    node::Node,
-    scrub::Scrub,
+    changes::CorruptReplica,
+    engine::{ChunkEngine as _, ChunkEntry, ChunkPage, SpaceUsage},
+    node::StorageNode,
+    scrub::Scrubber,
 };
 
-/// A page of the inventory that metadata has asked for.
+/// A full-report page requested by the leader.
 #[derive(Debug)]
-pub(super) struct Inventory {
+pub(super) struct ListedPage {
     pub(super) run: u64,
     pub(super) after: Option<ChunkId>,
-    pub(super) page: Result<Page, RpcError>,
+    pub(super) page: Result<ChunkPage, RpcError>,
 }
 
-impl Inventory {
-    /// The page for the wire, updated with recent changes. To be called after the difference of the same heartbeat was
-    /// taken. `None` if the page has become empty although more pages follow: metadata could not tell where it ended,
-    /// so it must be read again.
-    fn to_wire(&self, node: &Node) -> Option<InventoryPage> {
+impl ListedPage {
+    /// Applies recent changes to the page and converts it to its wire form. Call this after taking
+    /// the incremental report of the same heartbeat.
+    ///
+    /// Returns `None` if a page other than the last has become empty: the leader could not tell
+    /// where it ended, so it must be listed again.
+    fn to_wire(&self, node: &StorageNode) -> Option<ChunkReportPage> {
         let mut page = self.page.as_ref().ok()?.clone();
-        node.changes.adjust(&mut page, self.after);
+        node.changes.update_page(&mut page, self.after);
         if page.chunks.is_empty() && !page.last {
             return None;
         }
-        Some(InventoryPage {
+        Some(ChunkReportPage {
             after: self
                 .after
                 .map(|id| id_bytes(id.as_bytes()))
                 .unwrap_or_default(),
-            chunks: held(&page.chunks),
+            chunks: wire_entries(&page.chunks),
             last: page.last,
-            run: self.run,
+            report_id: self.run,
         })
     }
 }
 
-/// Builds the message.
 pub(super) fn heartbeat(
-    node: &Node,
+    node: &StorageNode,
     incarnation: u64,
-    usage: Usage,
+    usage: SpaceUsage,
     unreachable: &[NodeId],
-    inventory: Option<&Inventory>,
+    listed: Option<&ListedPage>,
 ) -> Result<HeartbeatRequest, RpcError> {
     let member = node.member()?;
-    let difference = node.changes.difference();
-    let inventory = inventory.and_then(|inventory| inventory.to_wire(node));
+    let report = node.changes.next_report();
+    let listed = listed.and_then(|listed| listed.to_wire(node));
     Ok(HeartbeatRequest {
         node_id: member.node.0,
         incarnation,
         capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,
-        added: held(&difference.added),
-        removed: ids(&difference.removed),
-        deleted: ids(&difference.deleted),
+        added: wire_entries(&report.added),
+        removed: wire_ids(&report.removed),
+        deleted: wire_ids(&report.deleted),
         unreachable: unreachable.iter().map(|node| node.0).collect(),
-        inventory_seq: difference.seq,
+        report_seq: report.seq,
         active_streams: node.counters.streams.load(Ordering::Relaxed),
-        inventory,
-        quarantined: difference
-            .set_aside
+        full_report: listed,
+        quarantined: report
+            .quarantined
             .iter()
-            .map(|copy| quarantined(copy))
+            .map(|replica| quarantined(replica))
             .collect(),
-        notices: difference.notices.iter().map(Into::into).collect(),
+        disk_events: report.events.iter().map(Into::into).collect(),
         now_ns: unix_now_ns(),
         ..HeartbeatRequest::default()
     })
 }
 
-fn quarantined(copy: &BadCopy) -> QuarantinedCopy {
-    QuarantinedCopy {
-        chunk_id: id_bytes(copy.id.as_bytes()),
-        disk_id: id_bytes(copy.disk.as_bytes()),
-        disk: copy.path.clone(),
-        reason: copy.reason.clone(),
+fn quarantined(replica: &CorruptReplica) -> QuarantinedReplica {
+    QuarantinedReplica {
+        chunk_id: id_bytes(replica.id.as_bytes()),
+        disk_id: id_bytes(replica.disk.as_bytes()),
+        disk: replica.path.clone(),
+        reason: replica.reason.clone(),
     }
 }
 
-/// Describes the disks. Queries their file systems.
-pub(super) fn disks(scrubs: &[Arc<Scrub>]) -> Vec<DiskReport> {
-    scrubs.iter().map(|scrub| disk(scrub)).collect()
+/// Builds a report for each volume. Blocks on `statvfs`.
+pub(super) fn disk_reports(scrubbers: &[Arc<Scrubber>]) -> Vec<DiskReport> {
+    scrubbers.iter().map(|scrubber| disk(scrubber)).collect()
 }
 
-fn disk(scrub: &Scrub) -> DiskReport {
-    let disk = scrub.disk();
-    let asked = disk.with(|engine| Ok((engine.usage()?, engine.quarantine_size())));
-    // A disk that does not answer, but was not taken out yet, is shown as empty for these few seconds.
-    let (usage, quarantined) = asked.unwrap_or_default();
+fn disk(scrubber: &Scrubber) -> DiskReport {
+    let disk = scrubber.volume();
+    let stats = disk.with_engine(|engine| Ok((engine.usage()?, engine.quarantine_size())));
+    // A failing volume is reported as empty for the few seconds until it goes offline.
+    let (usage, quarantined) = stats.unwrap_or_default();
     DiskReport {
         id: disk.id(),
         path: disk.path().display().to_string(),
-        failure: disk.failure(),
+        failure: disk.offline_reason(),
         capacity_bytes: usage.capacity_bytes,
         used_bytes: usage.used_bytes,
         chunk_count: usage.chunks,
         quarantined,
-        scrub: scrub.report(),
+        scrub: scrubber.report(),
     }
 }
 
-fn held(chunks: &[Held]) -> Vec<HeldChunk> {
-    let wire = |held: &Held| HeldChunk {
-        chunk_id: id_bytes(held.id.as_bytes()),
-        file_id: id_bytes(held.file_id.as_bytes()),
-        length: held.length,
+fn wire_entries(chunks: &[ChunkEntry]) -> Vec<ChunkEntry> {
+    let wire = |wire_entries: &ChunkEntry| ChunkEntry {
+        chunk_id: id_bytes(wire_entries.id.as_bytes()),
+        file_id: id_bytes(wire_entries.file_id.as_bytes()),
+        length: wire_entries.length,
     };
     chunks.iter().map(wire).collect()
 }
 
-fn ids(ids: &[ChunkId]) -> Vec<Bytes> {
-    ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
+fn wire_ids(wire_ids: &[ChunkId]) -> Vec<Bytes> {
+    wire_ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
 }

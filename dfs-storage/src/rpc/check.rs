@@ -1,33 +1,33 @@
-//! Checks that every request must pass before anything is done for it.
+//! Request validation.
 
 use std::collections::BTreeSet;
 
 use dfs_common::{ChunkId, ErrorCode, NodeId, checksum, layout::CHUNK_SIZE_MAX};
 use dfs_proto::{convert, status::RpcError, v1::PutChunkHeader};
 
-use crate::{engine::ChunkFacts, node::Node};
+use crate::{engine::ChunkInfo, node::StorageNode};
 
-/// Most other replicas that an upload may name.
+/// Maximum number of forwarding targets per upload.
 const FORWARD_MAX: usize = 15;
 
-fn refused(code: ErrorCode, message: impl Into<String>) -> RpcError {
+fn rejected(code: ErrorCode, message: impl Into<String>) -> RpcError {
     RpcError::new(code, message)
 }
 
-/// Checks that the request is for this cluster and this node.
-pub(super) fn addressee(node: &Node, cluster_id: &[u8], node_id: u32) -> Result<(), RpcError> {
+/// Checks that the request is addressed to this cluster and node.
+pub(super) fn destination(node: &StorageNode, cluster_id: &[u8], node_id: u32) -> Result<(), RpcError> {
     let ours = node.member()?;
     if cluster_id != ours.cluster.as_bytes() {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::WrongCluster,
             format!("{} belongs to cluster {}", node.name, ours.cluster),
         ));
     }
     if node_id != ours.node.0 {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::WrongNode,
             format!(
-                "this is node {} ({}), the request is for node {node_id}",
+                "this is node {} ({}), but the request is for node {node_id}",
                 ours.node, node.name
             ),
         ));
@@ -35,41 +35,41 @@ pub(super) fn addressee(node: &Node, cluster_id: &[u8], node_id: u32) -> Result<
     Ok(())
 }
 
-/// Parses the id of a chunk. Zero is refused, because it means a hole.
+/// Parses a chunk id. Rejects the zero id, which denotes a hole.
 pub(super) fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     let id = convert::chunk_id(bytes)?;
     if id.is_zero() {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::InvalidArgument,
-            "a hole is not stored anywhere",
+            "the zero chunk id denotes a hole and is never stored",
         ));
     }
     Ok(id)
 }
 
-/// Checks the header of a chunk that is to be stored here.
-pub(super) fn put_header(node: &Node, header: &PutChunkHeader) -> Result<ChunkFacts, RpcError> {
-    addressee(node, &header.cluster_id, header.node_id)?;
+/// Validates the header of an incoming chunk.
+pub(super) fn put_header(node: &StorageNode, header: &PutChunkHeader) -> Result<ChunkInfo, RpcError> {
+    destination(node, &header.cluster_id, header.node_id)?;
     if header.length == 0 || header.length > CHUNK_SIZE_MAX {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::InvalidArgument,
             format!(
-                "a chunk has 1 to {CHUNK_SIZE_MAX} bytes, not {}",
+                "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
                 header.length
             ),
         ));
     }
     let blocks = checksum::block_count(header.length.into());
     if header.block_crc32c.len() != blocks {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::InvalidArgument,
             format!(
-                "{} block checksums came for {blocks} blocks",
+                "received {} block checksums for {blocks} blocks",
                 header.block_crc32c.len()
             ),
         ));
     }
-    Ok(ChunkFacts {
+    Ok(ChunkInfo {
         id: chunk_id(&header.chunk_id)?,
         file_id: convert::file_id(&header.file_id)?,
         length: header.length,
@@ -78,29 +78,29 @@ pub(super) fn put_header(node: &Node, header: &PutChunkHeader) -> Result<ChunkFa
     })
 }
 
-/// Checks the other replicas of an upload, and returns its write quorum.
+/// Validates the forwarding targets of an upload and returns its write quorum.
 pub(super) fn forwards(this: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
     let mut nodes = BTreeSet::from([this.0]);
     if header.forward.len() > FORWARD_MAX {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::InvalidArgument,
-            format!("more than {FORWARD_MAX} other replicas"),
+            format!("more than {FORWARD_MAX} forwarding targets"),
         ));
     }
     if let Some(twice) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::InvalidArgument,
-            format!("node {} is named twice", twice.node_id),
+            format!("node {} is listed twice", twice.node_id),
         ));
     }
     let quorum = header.write_quorum as usize;
     if quorum == 0 {
-        return Err(refused(ErrorCode::InvalidArgument, "a write quorum of 0"));
+        return Err(rejected(ErrorCode::InvalidArgument, "the write quorum must not be 0"));
     }
     if quorum > nodes.len() {
-        return Err(refused(
+        return Err(rejected(
             ErrorCode::NotEnoughNodes,
-            format!("a write quorum of {quorum} with {} nodes", nodes.len()),
+            format!("a write quorum of {quorum} cannot be reached with {} nodes", nodes.len()),
         ));
     }
     Ok(quorum)

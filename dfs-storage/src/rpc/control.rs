@@ -1,4 +1,4 @@
-//! The small calls: delete, verify, stat, status.
+//! The unary RPCs: delete, verify, stat and status.
 
 use std::{
     pin::Pin,
@@ -16,19 +16,19 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::check;
-use crate::{engine::EngineError, node::Node};
+use crate::{engine::EngineError, node::StorageNode};
 
-/// Most chunks in one call.
+/// Maximum number of chunks per `StatChunks` request.
 const STAT_MAX: usize = 4096;
 
 /// Implements the generated service.
 #[derive(Debug)]
-pub(super) struct Control {
-    node: Arc<Node>,
+pub(super) struct ControlService {
+    node: Arc<StorageNode>,
 }
 
-impl Control {
-    pub(super) fn new(node: Arc<Node>) -> Self {
+impl ControlService {
+    pub(super) fn new(node: Arc<StorageNode>) -> Self {
         Self { node }
     }
 
@@ -36,11 +36,11 @@ impl Control {
         &self,
         request: v1::DeleteChunkRequest,
     ) -> Result<v1::DeleteChunkResponse, RpcError> {
-        check::addressee(&self.node, &request.cluster_id, request.node_id)?;
+        check::destination(&self.node, &request.cluster_id, request.node_id)?;
         let id = check::chunk_id(&request.chunk_id)?;
-        let existed = self.node.on_disk(move |engine| engine.delete(id)).await?;
+        let existed = self.node.with_engine(move |engine| engine.delete(id)).await?;
         if existed {
-            self.node.changes.removed(id);
+            self.node.changes.record_removed(id);
         }
         Ok(v1::DeleteChunkResponse { existed })
     }
@@ -49,23 +49,23 @@ impl Control {
         &self,
         request: v1::VerifyChunkRequest,
     ) -> Result<v1::VerifyChunkResponse, RpcError> {
-        check::addressee(&self.node, &request.cluster_id, request.node_id)?;
+        check::destination(&self.node, &request.cluster_id, request.node_id)?;
         let id = check::chunk_id(&request.chunk_id)?;
-        let facts = self
+        let info = self
             .node
-            .on_disk(move |engine| match engine.verify(id) {
-                // The disk works, only this copy is bad.
-                Err(error) if error.is_of_one_file() => Err(EngineError::Corrupt {
+            .with_engine(move |engine| match engine.verify(id) {
+                // The error is limited to this replica, so report it as corrupt.
+                Err(error) if error.is_file_error() => Err(EngineError::Corrupt {
                     id,
                     reason: error.to_string(),
                 }),
                 verified => verified,
             })
             .await
-            .inspect_err(|error| self.node.note_bad_copy(id, error))?;
+            .inspect_err(|error| self.node.on_read_error(id, error))?;
         Ok(v1::VerifyChunkResponse {
-            length: facts.length,
-            sha256: Bytes::copy_from_slice(&facts.sha256),
+            length: info.length,
+            sha256: Bytes::copy_from_slice(&info.sha256),
         })
     }
 
@@ -76,7 +76,7 @@ impl Control {
         if request.chunk_ids.len() > STAT_MAX {
             return Err(RpcError::new(
                 ErrorCode::InvalidArgument,
-                format!("more than {STAT_MAX} chunks"),
+                format!("cannot stat more than {STAT_MAX} chunks in one request"),
             ));
         }
         let ids = request
@@ -85,17 +85,17 @@ impl Control {
             .map(|id| convert::chunk_id(id))
             .collect::<Result<Vec<_>, _>>()?;
         let node = self.node.clone();
-        let find = move |id| match node.find(id) {
-            // A copy that cannot be examined counts as missing. It must not prevent an answer about the others.
-            Err(error) if error.is_of_one_file() => {
-                node.checks.suspect(id);
+        let find = move |id| match node.stat_chunk(id) {
+            // Report an unreadable replica as missing rather than failing the whole request.
+            Err(error) if error.is_file_error() => {
+                node.verify_queue.suspect(id);
                 Ok(None)
             }
             found => found,
         };
         let found = self
             .node
-            .on_disk(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>())
+            .with_engine(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>())
             .await?;
         let (present, verified_ns) = found
             .into_iter()
@@ -108,7 +108,7 @@ impl Control {
     }
 
     async fn status(&self) -> Result<v1::NodeStatusResponse, RpcError> {
-        let usage = self.node.on_disk(|engine| engine.usage()).await?;
+        let usage = self.node.with_engine(|engine| engine.usage()).await?;
         let member = self.node.membership.get();
         Ok(v1::NodeStatusResponse {
             node_id: member.map_or(0, |member| member.node.0),
@@ -125,62 +125,62 @@ impl Control {
     }
 }
 
-fn answer<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
+fn to_response<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(Status::from)
 }
 
-/// Calls that carry chunk bytes are intercepted before they reach the generated server.
-fn taken_before() -> Status {
+/// The error for streaming RPCs, which are intercepted before they reach the generated server.
+fn intercepted() -> Status {
     RpcError::new(
         ErrorCode::Internal,
-        "a call with chunk bytes reached the wrong handler",
+        "a streaming RPC reached the unary handler",
     )
     .into()
 }
 
 #[tonic::async_trait]
-impl StorageService for Control {
+impl StorageService for ControlService {
     type GetChunkStream = Pin<Box<dyn Stream<Item = Result<v1::GetChunkResponse, Status>> + Send>>;
 
     async fn put_chunk(
         &self,
         _: Request<Streaming<v1::PutChunkRequest>>,
     ) -> Result<Response<v1::PutChunkResponse>, Status> {
-        Err(taken_before())
+        Err(intercepted())
     }
 
     async fn get_chunk(
         &self,
         _: Request<v1::GetChunkRequest>,
     ) -> Result<Response<Self::GetChunkStream>, Status> {
-        Err(taken_before())
+        Err(intercepted())
     }
 
     async fn delete_chunk(
         &self,
         request: Request<v1::DeleteChunkRequest>,
     ) -> Result<Response<v1::DeleteChunkResponse>, Status> {
-        answer(self.delete(request.into_inner()).await)
+        to_response(self.delete(request.into_inner()).await)
     }
 
     async fn verify_chunk(
         &self,
         request: Request<v1::VerifyChunkRequest>,
     ) -> Result<Response<v1::VerifyChunkResponse>, Status> {
-        answer(self.verify(request.into_inner()).await)
+        to_response(self.verify(request.into_inner()).await)
     }
 
     async fn stat_chunks(
         &self,
         request: Request<v1::StatChunksRequest>,
     ) -> Result<Response<v1::StatChunksResponse>, Status> {
-        answer(self.stat(request.into_inner()).await)
+        to_response(self.stat(request.into_inner()).await)
     }
 
     async fn node_status(
         &self,
         _: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusResponse>, Status> {
-        answer(self.status().await)
+        to_response(self.status().await)
     }
 }

@@ -1,8 +1,8 @@
-//! GetChunk: sends a chunk or a range of it.
+//! `GetChunk`: sends a chunk or a range of it.
 //!
-//! The range is widened to whole 64 KiB blocks, so that the reader can check it with the block checksums in the header.
-//! A small range is read by one call of the engine and sent as one message. A larger one is read a few messages ahead
-//! of the network.
+//! The range is extended to 64 KiB block boundaries, so that the client can verify it with the
+//! block checksums in the header. A small range is read by one I/O job and sent as one message. A
+//! larger one is streamed with a few messages of read-ahead.
 
 use std::{
     pin::Pin,
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
 use dfs_proto::{
     status::RpcError,
-    stream::{self, Closed, MESSAGE_BYTES, MessageReader, Sender},
+    stream::{self, StreamClosed, MESSAGE_BYTES, MessageReader, BodySender},
     v1::{GetChunkHeader, GetChunkRequest},
 };
 use http::Response;
@@ -23,39 +23,40 @@ use tonic::body::Body;
 
 use super::check;
 use crate::{
-    budget::{Budget, Grant, Lent},
-    buffers::Held,
-    engine::{ChunkEngine as _, ChunkFacts, EngineError, StoredChunk},
-    node::Node,
+    budget::{MemoryBudget, MemoryPermit, WeakPermit},
+    buffers::BufferGuard,
+    engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk},
+    node::StorageNode,
 };
 
-/// Ranges up to this many bytes are read at once.
+/// Ranges up to this many bytes are read by a single I/O job.
 const SMALL_BYTES: u32 = 128 << 10;
-/// Most body frames between the disk and the network. A message has two, so four messages are read ahead.
+/// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
 const FRAMES: usize = 8;
-/// A reader that accepts nothing for this many times the stall limit is given up. This is longer than for writers,
-/// because a reader may be waiting for its own consumer.
-const READER_PATIENCE: u32 = 6;
-/// How long a stream without any message in flight waits for memory before it goes on with a block of its own.
+/// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
+/// its own consumer.
+const READER_STALL_FACTOR: u32 = 6;
+/// How long a stream with no message in flight waits for shared memory before it uses its reserved
+/// block.
 const MEMORY_WAIT: Duration = Duration::from_millis(20);
 
-pub(super) async fn get_chunk(node: Arc<Node>, body: Body) -> Response<Body> {
+pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Body> {
     match handle(&node, body).await {
         Ok(body) => stream::response(body),
         Err(error) => stream::error_response(error),
     }
 }
 
-async fn handle(node: &Arc<Node>, body: Body) -> Result<Body, RpcError> {
+async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
     let mut reader = MessageReader::new(body);
     let request = timeout(
         node.limits.stall,
         stream::read_message::<GetChunkRequest>(&mut reader),
     )
     .await
-    .map_err(|_| RpcError::new(ErrorCode::TimedOut, "the request did not come"))??
-    .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "an empty request"))?;
-    check::addressee(node, &request.cluster_id, request.node_id)?;
+    .map_err(|_| RpcError::new(ErrorCode::TimedOut, "timed out waiting for the request message"))??
+    .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "the request is empty"))?;
+    check::destination(node, &request.cluster_id, request.node_id)?;
     let id = check::chunk_id(&request.chunk_id)?;
     let opened = {
         let reading = node.clone();
@@ -65,8 +66,8 @@ async fn handle(node: &Arc<Node>, body: Body) -> Result<Body, RpcError> {
     };
     let (mut sender, body) = stream::body(FRAMES);
     let (chunk, range) = match opened.map_err(|error| failed(node, id, error))? {
-        Opened::Large(chunk, range) => (chunk, range),
-        Opened::Small(header, data) => {
+        OpenedChunk::Large(chunk, range) => (chunk, range),
+        OpenedChunk::Small(header, data) => {
             node.counters
                 .bytes_read
                 .fetch_add(data.len() as u64, Ordering::Relaxed);
@@ -74,19 +75,19 @@ async fn handle(node: &Arc<Node>, body: Body) -> Result<Body, RpcError> {
                 sender.send(Some(&header), data).await?;
                 sender.finish().await
             };
-            // The body accepts these few frames without waiting, and nobody can have closed it yet.
-            let _: Result<(), Closed> = sent.await;
+            // The body buffers these few frames without blocking, and it cannot be closed yet.
+            let _: Result<(), StreamClosed> = sent.await;
             return Ok(body);
         }
     };
-    let header = range.header(chunk.facts());
+    let header = range.header(chunk.info());
     let task_node = node.clone();
     node.tasks.spawn(async move {
-        let _mark = task_node.stream_mark();
+        let _guard = task_node.stream_guard();
         if let Err(error) = send_range(&task_node, chunk, range, header, &mut sender).await {
             match error {
-                Sending::Closed => {}
-                Sending::Failed(error) => {
+                SendError::Closed => {}
+                SendError::Failed(error) => {
                     let _ = sender.fail(error).await;
                 }
             }
@@ -97,37 +98,38 @@ async fn handle(node: &Arc<Node>, body: Body) -> Result<Body, RpcError> {
     Ok(body)
 }
 
-fn failed(node: &Node, id: ChunkId, error: EngineError) -> RpcError {
-    let error = node.wire_error(error);
-    node.note_bad_copy(id, &error);
+fn failed(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
+    let error = node.to_rpc_error(error);
+    node.on_read_error(id, &error);
     error
 }
 
-/// A range of a chunk that consists of whole blocks.
+/// A block-aligned range of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Range {
+struct BlockRange {
     offset: u32,
     length: u32,
 }
 
-impl Range {
-    /// Widens the requested range; `length` 0 means to the end.
-    fn widened(facts: &ChunkFacts, offset: u32, length: u32) -> Result<Self, EngineError> {
+impl BlockRange {
+    /// Extends the requested range to block boundaries. A `length` of 0 means to the end of the
+    /// chunk.
+    fn aligned(info: &ChunkInfo, offset: u32, length: u32) -> Result<Self, EngineError> {
         let block = BLOCK_BYTES as u64;
         let end = if length == 0 {
-            u64::from(facts.length)
+            u64::from(info.length)
         } else {
             u64::from(offset) + u64::from(length)
         };
-        if offset >= facts.length || end > u64::from(facts.length) {
+        if offset >= info.length || end > u64::from(info.length) {
             return Err(EngineError::Length {
-                id: facts.id,
+                id: info.id,
                 expected: end,
-                found: facts.length.into(),
+                found: info.length.into(),
             });
         }
         let start = u64::from(offset) / block * block;
-        let end = end.next_multiple_of(block).min(facts.length.into());
+        let end = end.next_multiple_of(block).min(info.length.into());
         let narrow = |number: u64| u32::try_from(number).expect("at most the chunk's length");
         Ok(Self {
             offset: narrow(start),
@@ -135,50 +137,50 @@ impl Range {
         })
     }
 
-    fn header(self, facts: &ChunkFacts) -> GetChunkHeader {
+    fn header(self, info: &ChunkInfo) -> GetChunkHeader {
         let first = self.offset as usize / BLOCK_BYTES;
         let blocks = (self.length as usize).div_ceil(BLOCK_BYTES);
         GetChunkHeader {
-            chunk_length: facts.length,
+            chunk_length: info.length,
             offset: self.offset,
             length: self.length,
-            sha256: Bytes::copy_from_slice(&facts.sha256),
-            block_crc32c: facts.block_crcs[first..first + blocks].to_vec(),
+            sha256: Bytes::copy_from_slice(&info.sha256),
+            block_crc32c: info.block_crcs[first..first + blocks].to_vec(),
         }
     }
 }
 
-enum Opened {
-    Large(Arc<dyn StoredChunk>, Range),
-    /// Already read. The chunk is closed, because only the disk pool does that without another change of threads.
+enum OpenedChunk {
+    Large(Arc<dyn StoredChunk>, BlockRange),
+    /// The range has been read and the chunk closed on the I/O pool, which saves a thread switch.
     Small(GetChunkHeader, Bytes),
 }
 
-/// Opens a chunk. A small range is read at once if there is memory for it, or else it is treated like a large one.
+/// Opens a chunk, and reads the range immediately if it is small and memory is available.
 fn open_and_read_small(
-    node: &Node,
+    node: &StorageNode,
     id: ChunkId,
     offset: u32,
     length: u32,
-) -> Result<Opened, EngineError> {
-    let chunk = node.disks.open(id)?;
-    let range = Range::widened(chunk.facts(), offset, length)?;
+) -> Result<OpenedChunk, EngineError> {
+    let chunk = node.volumes.open(id)?;
+    let range = BlockRange::aligned(chunk.info(), offset, length)?;
     let wanted = Some(range.length).filter(|length| *length <= SMALL_BYTES);
-    let Some(grant) = wanted.and_then(|length| node.budgets.reads.try_take(length as usize)) else {
-        return Ok(Opened::Large(chunk, range));
+    let Some(permit) = wanted.and_then(|length| node.budgets.reads.try_acquire(length as usize)) else {
+        return Ok(OpenedChunk::Large(chunk, range));
     };
-    let held = Held {
-        grant: Some(grant),
+    let guard = BufferGuard {
+        permit: Some(permit),
         stream: Arc::default(),
     };
-    let mut buffer = node.buffers.take(range.length as usize, held);
+    let mut buffer = node.buffers.acquire(range.length as usize, guard);
     read(
         chunk.as_ref(),
         range.offset,
         buffer.as_mut_slice(),
         node.limits.verify_reads,
     )?;
-    Ok(Opened::Small(range.header(chunk.facts()), buffer.freeze()))
+    Ok(OpenedChunk::Small(range.header(chunk.info()), buffer.freeze()))
 }
 
 fn read(
@@ -189,43 +191,43 @@ fn read(
 ) -> Result<(), EngineError> {
     chunk.read_at(buffer, offset)?;
     if verify {
-        let facts = chunk.facts();
-        facts
-            .check_blocks(offset, buffer)
+        let info = chunk.info();
+        info
+            .verify_blocks(offset, buffer)
             .map_err(|mismatch| EngineError::Corrupt {
-                id: facts.id,
+                id: info.id,
                 reason: mismatch.to_string(),
             })?;
     }
     Ok(())
 }
 
-enum Sending {
+enum SendError {
     Closed,
     Failed(RpcError),
 }
 
 async fn send_range(
-    node: &Arc<Node>,
+    node: &Arc<StorageNode>,
     chunk: Arc<dyn StoredChunk>,
-    range: Range,
+    range: BlockRange,
     header: GetChunkHeader,
-    sender: &mut Sender,
-) -> Result<(), Sending> {
+    sender: &mut BodySender,
+) -> Result<(), SendError> {
     let mut header = Some(header);
-    let mut memory = Memory::new(&node.budgets.reads);
-    let patience = node.limits.stall * READER_PATIENCE;
+    let mut memory = StreamMemory::new(&node.budgets.reads);
+    let stall = node.limits.stall * READER_STALL_FACTOR;
     let mut offset = range.offset;
     let end = range.offset + range.length;
     let verify = node.limits.verify_reads;
     while offset < end {
         let wanted = (end - offset).min(MESSAGE_BYTES as u32);
-        let (length, held) = memory
-            .take(wanted, patience)
+        let (length, guard) = memory
+            .acquire(wanted, stall)
             .await
-            .map_err(Sending::Failed)?;
-        let lent = held.grant.as_ref().map(Grant::lent);
-        let mut buffer = node.buffers.take(length as usize, held);
+            .map_err(SendError::Failed)?;
+        let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
+        let mut buffer = node.buffers.acquire(length as usize, guard);
         let part = chunk.clone();
         let filled = node.pool.run(move || {
             read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
@@ -233,21 +235,21 @@ async fn send_range(
         let buffer = filled
             .await
             .map_err(|error| {
-                lent.iter().for_each(Lent::reclaim);
-                Sending::Failed(error)
+                weak_permit.iter().for_each(WeakPermit::release);
+                SendError::Failed(error)
             })?
-            .map_err(|error| Sending::Failed(failed(node, chunk.facts().id, error)))?;
+            .map_err(|error| SendError::Failed(failed(node, chunk.info().id, error)))?;
         match timeout(
-            patience,
+            stall,
             sender.send(header.take().as_ref(), buffer.freeze()),
         )
         .await
         {
             Ok(Ok(())) => {}
-            Ok(Err(Closed)) => return Err(Sending::Closed),
+            Ok(Err(StreamClosed)) => return Err(SendError::Closed),
             Err(_) => {
-                let message = format!("the reader took nothing for {patience:?}");
-                return Err(Sending::Failed(RpcError::new(ErrorCode::TimedOut, message)));
+                let message = format!("the client accepted no data for {stall:?}");
+                return Err(SendError::Failed(RpcError::new(ErrorCode::TimedOut, message)));
             }
         }
         node.counters
@@ -258,39 +260,40 @@ async fn send_range(
     Ok(())
 }
 
-/// Memory for the messages of one stream.
-struct Memory<'a> {
-    shared: &'a Budget,
-    /// One block that no other stream can take, because readers that stand still must not stop the others. It is used
-    /// when there is no other memory and nothing is in flight.
-    own: Budget,
-    /// A request for shared memory that was not met before the last message. It keeps its place in line, so that the
-    /// stream does not go on with single blocks.
-    waiting: Option<Pin<Box<dyn Future<Output = Grant> + Send + 'a>>>,
-    /// Held by every message in flight.
-    mark: Arc<()>,
+/// Allocates memory for the messages of one stream.
+struct StreamMemory<'a> {
+    shared: &'a MemoryBudget,
+    /// One block reserved for this stream, so that stalled readers cannot starve it. Used when the
+    /// shared budget is exhausted and no message is in flight.
+    reserved: MemoryBudget,
+    /// A request for shared memory that is still waiting. It keeps its queue position, so that the
+    /// stream eventually returns to full-size messages.
+    waiting: Option<Pin<Box<dyn Future<Output = MemoryPermit> + Send + 'a>>>,
+    /// Cloned into every message in flight.
+    in_flight: Arc<()>,
 }
 
-impl<'a> Memory<'a> {
-    fn new(shared: &'a Budget) -> Self {
+impl<'a> StreamMemory<'a> {
+    fn new(shared: &'a MemoryBudget) -> Self {
         Self {
             shared,
-            own: Budget::new(BLOCK_BYTES),
+            reserved: MemoryBudget::new(BLOCK_BYTES),
             waiting: None,
-            mark: Arc::default(),
+            in_flight: Arc::default(),
         }
     }
 
-    /// Memory for the next message of up to `wanted` bytes, and its length.
-    async fn take(&mut self, wanted: u32, patience: Duration) -> Result<(u32, Held), RpcError> {
+    /// Acquires memory for the next message of up to `wanted` bytes, and returns the granted
+    /// length.
+    async fn acquire(&mut self, wanted: u32, stall: Duration) -> Result<(u32, BufferGuard), RpcError> {
         let budget = self.shared;
         let mut is_waiting = self.waiting.is_none();
         let mut shared = self.waiting.take().unwrap_or_else(|| {
             Box::pin(async move {
                 loop {
-                    match budget.take(wanted as usize).await {
-                        Ok(grant) => break grant,
-                        Err(_) => sleep(MEMORY_WAIT).await, // too many requests are waiting
+                    match budget.acquire(wanted as usize).await {
+                        Ok(permit) => break permit,
+                        Err(_) => sleep(MEMORY_WAIT).await, // the wait queue is full
                     }
                 }
             })
@@ -298,28 +301,28 @@ impl<'a> Memory<'a> {
         let own = async {
             while is_waiting {
                 sleep(MEMORY_WAIT).await;
-                is_waiting = Arc::strong_count(&self.mark) > 1;
+                is_waiting = Arc::strong_count(&self.in_flight) > 1;
             }
             loop {
-                if let Ok(grant) = self.own.take(BLOCK_BYTES).await {
-                    break grant;
+                if let Ok(permit) = self.reserved.acquire(BLOCK_BYTES).await {
+                    break permit;
                 }
             }
         };
         let either = async {
             tokio::select! {
                 biased;
-                grant = &mut shared => (grant, true),
-                grant = own => (grant, false),
+                permit = &mut shared => (permit, true),
+                permit = own => (permit, false),
             }
         };
         let late = |_| {
             RpcError::new(
                 ErrorCode::Overloaded,
-                "no memory for this read within the deadline",
+                "cannot allocate memory for the read before its deadline",
             )
         };
-        let (grant, is_shared) = timeout(patience, either).await.map_err(late)?;
+        let (permit, is_shared) = timeout(stall, either).await.map_err(late)?;
         self.waiting = Some(shared).filter(|_| !is_shared);
         let length = if is_shared {
             wanted
@@ -328,9 +331,9 @@ impl<'a> Memory<'a> {
         };
         Ok((
             length,
-            Held {
-                grant: Some(grant),
-                stream: self.mark.clone(),
+            BufferGuard {
+                permit: Some(permit),
+                stream: self.in_flight.clone(),
             },
         ))
     }
@@ -343,39 +346,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_goes_on_block_by_block_while_others_hold_the_memory() {
+    async fn stream_uses_reserved_block_when_budget_is_exhausted() {
         const ALL: u32 = MESSAGE_BYTES as u32;
-        let budget = Budget::new(MESSAGE_BYTES);
-        let patience = Duration::from_secs(60);
-        let mut other = Memory::new(&budget);
-        let mut stream = Memory::new(&budget);
-        let (length, stands_still) = other.take(ALL, patience).await.expect("free");
+        let budget = MemoryBudget::new(MESSAGE_BYTES);
+        let stall = Duration::from_secs(60);
+        let mut other = StreamMemory::new(&budget);
+        let mut stream = StreamMemory::new(&budget);
+        let (length, stalled) = other.acquire(ALL, stall).await.expect("free");
         assert_eq!(length, ALL);
         for _ in 0..3 {
-            let (length, _held) = stream.take(ALL, patience).await.expect("its own");
+            let (length, _guard) = stream.acquire(ALL, stall).await.expect("reserved block");
             assert_eq!(length, BLOCK_BYTES as u32);
         }
-        let mut third = Memory::new(&budget);
-        let _block = third.take(ALL, patience).await.expect("its own");
+        let mut third = StreamMemory::new(&budget);
+        let _block = third.acquire(ALL, stall).await.expect("reserved block");
         assert!(
-            third.take(ALL, Duration::from_millis(1)).await.is_err(),
-            "one at a time"
+            third.acquire(ALL, Duration::from_millis(1)).await.is_err(),
+            "only one block is reserved"
         );
-        let mut later = Memory::new(&budget);
-        drop(later.take(ALL, patience).await.expect("its own"));
-        drop(stands_still);
+        let mut later = StreamMemory::new(&budget);
+        drop(later.acquire(ALL, stall).await.expect("reserved block"));
+        drop(stalled);
         assert_eq!(
-            later.take(ALL, patience).await.expect("its own").0,
+            later.acquire(ALL, stall).await.expect("reserved block").0,
             BLOCK_BYTES as u32,
-            "it is not its turn"
+            "an earlier waiter has priority"
         );
-        let (length, _message) = stream.take(ALL, patience).await.expect("free again");
+        let (length, _message) = stream.acquire(ALL, stall).await.expect("free again");
         assert_eq!(length, ALL);
     }
 
     #[test]
-    fn ranges_are_widened_to_blocks_and_checked() {
-        let facts = ChunkFacts {
+    fn ranges_are_block_aligned_and_validated() {
+        let info = ChunkInfo {
             id: ChunkId([1; 32]),
             file_id: FileId([0; 16]),
             length: 200_000,
@@ -383,7 +386,7 @@ mod tests {
             block_crcs: vec![1, 2, 3, 4],
         };
         let range = |offset, length| {
-            Range::widened(&facts, offset, length)
+            BlockRange::aligned(&info, offset, length)
                 .map(|r| (r.offset, r.length))
                 .ok()
         };
@@ -394,9 +397,9 @@ mod tests {
         assert_eq!(range(199_999, 2), None);
         assert_eq!(range(200_000, 0), None);
         assert_eq!(range(1, u32::MAX), None);
-        let header = Range::widened(&facts, 70_000, 70_000)
+        let header = BlockRange::aligned(&info, 70_000, 70_000)
             .expect("inside")
-            .header(&facts);
+            .header(&info);
         assert_eq!(
             (header.offset, header.length, header.block_crc32c),
             (65_536, 131_072, vec![2, 3])

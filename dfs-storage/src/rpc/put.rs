@@ -1,31 +1,28 @@
-//! PutChunk: this node is the primary of an upload.
+//! `PutChunk`: receives an upload as its primary.
 //!
-//! ```text
-//!            ┌───────── Receiving ──────────┐ all bytes came ┌────────────┐ quorum durable ┌──────────┐
-//!  header ──►│ bytes go to the disk and all │───────────────►│ Collecting │───────────────►│ answered │─► late copies:
-//!            │ replicas as they arrive      │                └────────────┘                └──────────┘   CommitChunk
-//!            └──────────────────────────────┘                      │      (and a moment for the others)
-//!               │ client gone, bad bytes  │ too few copies left    │ the same, or too late
-//!               ▼                         ▼                        ▼
-//!           every consumer drops it    own copy removed, the answer names every node that failed
-//! ```
+//! 1. Receive: data streams to the local volume and to all other replicas as it arrives. If the
+//!    client disconnects or the data is corrupt, every consumer discards it.
+//! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
+//!    the quorum becomes unreachable or times out, the local replica is deleted and the response
+//!    lists every failed node.
+//! 3. Respond. Replicas that become durable later are reported with `CommitChunk`.
 //!
-//! The consumers (the local disk and the replicas) are tasks of their own, so a client that goes away after its last
-//! byte does not stop them. Copies of a failed upload on other nodes are unknown to metadata, and are deleted after
-//! their next inventory.
+//! The consumers (the local write and each replica) are separate tasks, so a client that
+//! disconnects after its last byte does not cancel them. Remote replicas of a failed upload are
+//! orphan chunks, which are deleted after the next full chunk report.
 
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{
     ErrorCode, NodeId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::{
     status::RpcError,
-    stream::{self, Reader},
-    traffic::Traffic,
-    v1::{ChunkReceipt, ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaFailure},
+    stream::{self, ChunkStreamReader},
+    stall_timeout::TrafficCounter,
+    v1::{ReplicaAck, ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaFailure},
 };
 use http::Response;
 use parking_lot::Mutex;
@@ -37,118 +34,118 @@ use tonic::{body::Body, transport::Channel};
 
 use super::check;
 use crate::{
-    budget::Grant,
-    engine::ChunkFacts,
-    ingest::{self, Batch, Feed, Thrift, queue_length},
-    node::{Node, StreamMark},
-    replicate::{self, StallRule},
-    writes::WriteMark,
+    budget::MemoryPermit,
+    engine::ChunkInfo,
+    ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
+    node::{StorageNode, StreamGuard},
+    replicate::{self, StallPolicy},
+    writes::WriteGuard,
 };
 
-/// The answer waits a moment for copies beyond the quorum: as long as the quorum took, but no longer than this. If a
-/// copy is reported later, this costs a call and an entry in the metadata log, and the chunk seems to lack a copy until
-/// then.
+/// Maximum time that the response waits for replicas beyond the quorum; it waits no longer than the
+/// quorum took. A late replica costs an RPC and a Raft log entry, and the chunk appears
+/// under-replicated until then.
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 
-pub(super) async fn put_chunk(node: Arc<Node>, body: Body, traffic: Traffic) -> Response<Body> {
+pub(super) async fn put_chunk(node: Arc<StorageNode>, body: Body, traffic: TrafficCounter) -> Response<Body> {
     match handle(&node, body, &traffic).await {
         Ok(response) => stream::unary_response(&response),
         Err(error) => {
-            tracing::debug!(%error, "an upload failed");
+            tracing::debug!(%error, "upload failed");
             stream::error_response(error)
         }
     }
 }
 
 async fn handle(
-    node: &Arc<Node>,
+    node: &Arc<StorageNode>,
     body: Body,
-    traffic: &Traffic,
+    traffic: &TrafficCounter,
 ) -> Result<PutChunkResponse, RpcError> {
-    let mut reader = Reader::<PutChunkHeader>::new(body);
-    let header = ingest::arrival(traffic, node.limits.stall, reader.header()).await?;
-    let facts = check::put_header(node, &header)?;
+    let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
+    let header = ingest::with_stall_timeout(traffic, node.limits.stall, reader.header()).await?;
+    let info = check::put_header(node, &header)?;
     let quorum = check::forwards(node.member()?.node, &header)?;
     let channels = header
         .forward
         .iter()
         .map(|to| node.peers.get(&to.address))
         .collect::<Result<Vec<_>, _>>()?;
-    let grant = node.budgets.uploads.take(facts.length as usize).await?;
-    let thrift = Thrift::new(&node.budgets.uploads, grant.lent());
-    let held = Holding {
-        memory: Arc::new(grant),
-        _mark: Arc::new(node.stream_mark()),
+    let permit = node.budgets.uploads.acquire(info.length as usize).await?;
+    let limiter = SlowSenderLimiter::new(&node.budgets.uploads, permit.downgrade());
+    let resources = UploadPermit {
+        memory: Arc::new(permit),
+        _stream: Arc::new(node.stream_guard()),
     };
-    let (upload, queues) = Upload::start(node, facts, quorum, header, channels, held)?;
-    upload.run(&mut reader, traffic, queues, thrift).await
+    let (upload, queues) = PrimaryUpload::start(node, info, quorum, header, channels, resources)?;
+    upload.run(&mut reader, traffic, queues, limiter).await
 }
 
-/// What an upload holds until its last consumer is done. The memory is released earlier, when all consumers have the
-/// bytes.
+/// Resources that an upload holds until its last consumer finishes. The memory is released earlier,
+/// once all consumers have the data.
 #[derive(Clone)]
-struct Holding {
-    memory: Arc<Grant>,
-    _mark: Arc<StreamMark>,
+struct UploadPermit {
+    memory: Arc<MemoryPermit>,
+    _stream: Arc<StreamGuard>,
 }
 
-/// Outcome of one copy.
-struct Outcome {
+/// Result of storing one replica.
+struct ReplicaOutcome {
     node: NodeId,
     result: Result<(), RpcError>,
 }
 
-struct Upload {
-    node: Arc<Node>,
-    facts: ChunkFacts,
+struct PrimaryUpload {
+    node: Arc<StorageNode>,
+    info: ChunkInfo,
     quorum: usize,
-    outcomes: mpsc::Receiver<Outcome>,
+    outcomes: mpsc::Receiver<ReplicaOutcome>,
     pending: BTreeSet<NodeId>,
     stored: Vec<NodeId>,
     failed: Vec<(NodeId, RpcError)>,
-    /// Shared with the task that writes the local copy. If the write is not acknowledged, the copy is removed when both
-    /// are done.
-    mark: Arc<WriteMark>,
+    /// Shared with the local write task. If the write is never acknowledged, the replica is deleted
+    /// when both drop the guard.
+    guard: Arc<WriteGuard>,
 }
 
-impl Upload {
-    /// Starts a consumer for every copy.
+impl PrimaryUpload {
+    /// Spawns a consumer for every replica.
     fn start(
-        node: &Arc<Node>,
-        facts: ChunkFacts,
+        node: &Arc<StorageNode>,
+        info: ChunkInfo,
         quorum: usize,
         header: PutChunkHeader,
         channels: Vec<Channel>,
-        held: Holding,
+        resources: UploadPermit,
     ) -> Result<(Self, Vec<mpsc::Sender<Batch>>), RpcError> {
         let own = node.member()?.node;
-        let mark = Arc::new(WriteMark::begin(node, facts.id)?);
+        let guard = Arc::new(WriteGuard::begin(node, info.id)?);
         let (outcome, outcomes) = mpsc::channel(1 + channels.len());
         let mut queues = Vec::with_capacity(1 + channels.len());
         let mut pending = BTreeSet::from([own]);
         let mut queue = || {
-            let (tx, rx) = mpsc::channel(queue_length(facts.length));
+            let (tx, rx) = mpsc::channel(queue_length(info.length));
             queues.push(tx);
             rx
         };
         let local = queue();
         node.tasks.spawn({
             let node = node.clone();
-            let facts = facts.clone();
+            let info = info.clone();
             let outcome = outcome.clone();
-            let mark = mark.clone();
-            let Holding {
+            let guard = guard.clone();
+            let UploadPermit {
                 memory,
-                _mark: stream,
-            } = held.clone();
+                _stream: stream,
+            } = resources.clone();
             async move {
-                let result = ingest::write_local(&node, facts, local, &mark, memory)
+                let result = ingest::write_local(&node, info, local, &guard, memory)
                     .await
                     .map(drop);
                 if result.is_ok() {
-                    crash::point(Point::PrimaryStored);
+                    failpoint::hit(Failpoint::PrimaryStored);
                 }
-                let _ = outcome.send(Outcome { node: own, result }).await;
+                let _ = outcome.send(ReplicaOutcome { node: own, result }).await;
                 drop(stream);
             }
         });
@@ -160,90 +157,90 @@ impl Upload {
                 node_id: to.node_id,
                 ..header.clone()
             };
-            let Holding {
+            let UploadPermit {
                 memory,
-                _mark: mark,
-            } = held.clone();
-            let copy = forward(node.clone(), to.clone(), channel, header, queue(), memory);
+                _stream: guard,
+            } = resources.clone();
+            let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
             let outcome = outcome.clone();
             node.tasks.spawn(async move {
-                let _ = outcome.send(copy.await).await;
-                drop(mark);
+                let _ = outcome.send(replica.await).await;
+                drop(guard);
             });
         }
         let stored = vec![];
         let failed = vec![];
         let upload = Self {
             node: node.clone(),
-            facts,
+            info,
             quorum,
             outcomes,
             pending,
             stored,
             failed,
-            mark,
+            guard,
         };
         Ok((upload, queues))
     }
 
-    /// Reads the bytes, waits for the quorum and answers.
+    /// Receives the data, waits for the quorum and builds the response.
     async fn run(
         mut self,
-        reader: &mut Reader<PutChunkHeader>,
-        traffic: &Traffic,
+        reader: &mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &TrafficCounter,
         queues: Vec<mpsc::Sender<Batch>>,
-        thrift: Thrift<'_>,
+        limiter: SlowSenderLimiter<'_>,
     ) -> Result<PutChunkResponse, RpcError> {
         let since = Instant::now();
-        self.receive(reader, traffic, queues, thrift).await?;
+        self.receive(reader, traffic, queues, limiter).await?;
         self.collect(since).await;
         if self.stored.len() < self.quorum {
             return self.failure();
         }
-        crash::point(Point::QuorumStored);
-        self.mark.acknowledged();
-        Ok(self.answer())
+        failpoint::hit(Failpoint::QuorumStored);
+        self.guard.mark_acknowledged();
+        Ok(self.respond())
     }
 
-    /// Passes on the bytes until all have come, or the quorum cannot be reached.
+    /// Forwards the data until it is complete or the quorum is unreachable.
     async fn receive(
         &mut self,
-        reader: &mut Reader<PutChunkHeader>,
-        traffic: &Traffic,
+        reader: &mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &TrafficCounter,
         queues: Vec<mpsc::Sender<Batch>>,
-        thrift: Thrift<'_>,
+        limiter: SlowSenderLimiter<'_>,
     ) -> Result<(), RpcError> {
-        let feed = pass_on(
-            Feed::new(reader, traffic, self.facts.length, self.node.limits.stall),
+        let receiver = fan_out(
+            ChunkReceiver::new(reader, traffic, self.info.length, self.node.limits.stall),
             queues,
-            thrift,
+            limiter,
         );
-        let mut feed = std::pin::pin!(feed);
+        let mut receiver = std::pin::pin!(receiver);
         loop {
             tokio::select! {
                 biased;
                 Some(outcome) = self.outcomes.recv() => {
-                    self.note(outcome);
-                    if self.is_hopeless() {
+                    self.record(outcome);
+                    if self.is_quorum_unreachable() {
                         return Ok(());
                     }
                 }
-                fed = &mut feed => return fed,
+                received = &mut receiver => return received,
             }
         }
     }
 
-    /// Waits until the quorum is reached, or cannot be reached in time.
+    /// Waits until the quorum is reached, unreachable or timed out.
     async fn collect(&mut self, since: Instant) {
-        let deadline = Instant::now() + self.node.limits.answer;
+        let deadline = Instant::now() + self.node.limits.response;
         while self.stored.len() < self.quorum {
-            if self.is_hopeless() {
+            if self.is_quorum_unreachable() {
                 return;
             }
             match timeout_at(deadline, self.outcomes.recv()).await {
-                Ok(Some(outcome)) => self.note(outcome),
+                Ok(Some(outcome)) => self.record(outcome),
                 Ok(None) | Err(_) => {
-                    let late = || RpcError::new(ErrorCode::TimedOut, "the copy is not durable yet");
+                    let late = || RpcError::new(ErrorCode::TimedOut, "timed out waiting for the replica to become durable");
                     self.failed.extend(
                         std::mem::take(&mut self.pending)
                             .into_iter()
@@ -252,15 +249,15 @@ impl Upload {
                 }
             }
         }
-        let moment = Instant::now() + since.elapsed().min(STRAGGLER_MAX);
+        let straggler_deadline = Instant::now() + since.elapsed().min(STRAGGLER_MAX);
         while !self.pending.is_empty()
-            && let Ok(Some(outcome)) = timeout_at(moment, self.outcomes.recv()).await
+            && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.recv()).await
         {
-            self.note(outcome);
+            self.record(outcome);
         }
     }
 
-    fn note(&mut self, outcome: Outcome) {
+    fn record(&mut self, outcome: ReplicaOutcome) {
         self.pending.remove(&outcome.node);
         match outcome.result {
             Ok(()) => self.stored.push(outcome.node),
@@ -268,18 +265,19 @@ impl Upload {
         }
     }
 
-    fn is_hopeless(&self) -> bool {
+    fn is_quorum_unreachable(&self) -> bool {
         self.stored.len() + self.pending.len() < self.quorum
     }
 
-    /// The answer if the quorum cannot be reached. It names the nodes that failed, so that the client avoids them, and
-    /// not this node, in its next attempt. It is an error if all of them refuse the bytes themselves.
+    /// Builds the response for a failed quorum. It lists the failed nodes, so that the client's
+    /// retry avoids them rather than the primary. Returns an error if all of them rejected the data
+    /// itself.
     fn failure(self) -> Result<PutChunkResponse, RpcError> {
         let mut message = format!(
-            "only {} of {} copies of chunk {}",
+            "stored only {} of {} required replicas of chunk {}",
             self.stored.len(),
             self.quorum,
-            self.facts.id
+            self.info.id
         );
         for (node, error) in &self.failed {
             let _ = write!(message, "; node {node}: {error}");
@@ -291,11 +289,11 @@ impl Upload {
         if let Some(code @ (ErrorCode::Corrupt | ErrorCode::AlreadyExists)) = shared {
             return Err(RpcError::new(code, message));
         }
-        tracing::debug!(message, "an upload failed");
+        tracing::debug!(message, "upload failed");
         Ok(self.response())
     }
 
-    fn answer(self) -> PutChunkResponse {
+    fn respond(self) -> PutChunkResponse {
         let response = self.response();
         if !self.pending.is_empty() {
             let node = self.node.clone();
@@ -317,42 +315,43 @@ impl Upload {
         }
     }
 
-    /// Reports copies to metadata that became durable after the answer.
+    /// Reports replicas that become durable after the response.
     async fn report_late(mut self) {
-        while let Some(Outcome { node, result }) = self.outcomes.recv().await {
+        while let Some(ReplicaOutcome { node, result }) = self.outcomes.recv().await {
             match result {
                 Ok(()) => {
-                    crash::point(Point::LateCopyStored);
-                    self.node.outbox.receipt(self.receipt(node));
+                    failpoint::hit(Failpoint::LateReplicaStored);
+                    self.node.outbox.report_replica(self.replica_ack(node));
                 }
                 Err(error) => {
-                    tracing::info!(chunk = %self.facts.id, %node, %error, "a late copy failed; repair makes it");
+                    tracing::info!(chunk = %self.info.id, %node, %error, "a late replica failed; repair will replace it");
                 }
             }
         }
     }
 }
 
-impl Upload {
-    fn receipt(&self, node: NodeId) -> ChunkReceipt {
-        ChunkReceipt {
-            chunk_id: Bytes::copy_from_slice(self.facts.id.as_bytes()),
-            length: self.facts.length,
-            sha256: Bytes::copy_from_slice(&self.facts.sha256),
+impl PrimaryUpload {
+    fn replica_ack(&self, node: NodeId) -> ReplicaAck {
+        ReplicaAck {
+            chunk_id: Bytes::copy_from_slice(self.info.id.as_bytes()),
+            length: self.info.length,
+            sha256: Bytes::copy_from_slice(&self.info.sha256),
             replicas: vec![node.0],
-            file_id: Bytes::copy_from_slice(self.facts.file_id.as_bytes()),
+            file_id: Bytes::copy_from_slice(self.info.file_id.as_bytes()),
         }
     }
 }
 
-/// Puts the batches into the queue of every consumer until the stream ends.
-async fn pass_on(
-    mut feed: Feed<'_>,
+/// Sends each batch to every consumer's queue until the stream ends.
+async fn fan_out(
+    mut receiver: ChunkReceiver<'_>,
     queues: Vec<mpsc::Sender<Batch>>,
-    mut thrift: Thrift<'_>,
+    mut limiter: SlowSenderLimiter<'_>,
 ) -> Result<(), RpcError> {
-    while let Some(batch) = thrift.next(&mut feed, &queues).await? {
-        // A queue has room for the whole chunk, so this fails only if the consumer has ended. Its outcome says why.
+    while let Some(batch) = limiter.next(&mut receiver, &queues).await? {
+        // A queue can hold the whole chunk, so this fails only if the consumer has exited, and its
+        // result reports why.
         for queue in &queues {
             let _ = queue.try_send(batch.clone());
         }
@@ -360,18 +359,18 @@ async fn pass_on(
     Ok(())
 }
 
-/// Sends a copy to another node while its bytes come in `queue`. Releases the memory when that node reports that it has
-/// all bytes.
+/// Sends a replica to another node as its data arrives in `queue`. Releases the memory when that
+/// node has acknowledged all data.
 async fn forward(
-    node: Arc<Node>,
+    node: Arc<StorageNode>,
     to: ForwardTo,
     channel: Channel,
     header: PutChunkHeader,
     queue: mpsc::Receiver<Batch>,
-    memory: Arc<Grant>,
-) -> Outcome {
-    let rule = StallRule {
-        patience: node.limits.stall,
+    memory: Arc<MemoryPermit>,
+) -> ReplicaOutcome {
+    let policy = StallPolicy {
+        timeout: node.limits.stall,
         contended: Some((&node.budgets.uploads, node.limits.stall_contended)),
     };
     let target = NodeId(to.node_id);
@@ -379,16 +378,16 @@ async fn forward(
     let memory = Mutex::new(Some(memory));
     let arrived = |bytes| {
         if bytes >= length {
-            ingest::give_back(&memory);
+            ingest::release_memory(&memory);
         }
     };
-    let result = replicate::send(channel, header, queue, rule, arrived).await.map_err(|error| {
-        if error.code == ErrorCode::Indeterminate && node.changes.unreachable(target) {
-            tracing::info!(node = %target, address = %to.address, %error, "a storage node is unreachable");
+    let result = replicate::send(channel, header, queue, policy, arrived).await.map_err(|error| {
+        if error.code == ErrorCode::Indeterminate && node.changes.record_unreachable(target) {
+            tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");
         }
         RpcError::new(error.code, format!("{}: {}", to.address, error.message))
     });
-    Outcome {
+    ReplicaOutcome {
         node: target,
         result,
     }

@@ -1,11 +1,11 @@
-//! The progress of a disk's scrub: the file `SCRUB` in its data directory.
+//! The scrub checkpoint: the file `SCRUB` in a data directory.
 //!
-//! The file is replaced as a whole, so it has either the old or the new content. If it is lost or invalid, the pass
-//! starts over. Nothing else is lost: bad copies were reported when they were found.
+//! The file is replaced atomically. If it is missing or invalid, the pass restarts. Nothing else is
+//! lost, because corrupt replicas are reported when they are found.
 
 use std::{fs, io, path::Path};
 
-use dfs_common::{ChunkId, disk::ScrubPass};
+use dfs_common::{ChunkId, disk_report::ScrubPass};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
@@ -13,40 +13,41 @@ use crate::data_dir;
 const FILE: &str = "SCRUB";
 const FORMAT: u32 = 1;
 
-/// State that survives a restart.
+/// Scrub state that survives a restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Checkpoint {
+pub struct ScrubCheckpoint {
     /// Whether an administrator has paused the scrub.
     pub paused: bool,
-    /// When the next pass begins, nanoseconds since the Unix epoch.
+    /// Start of the next pass, in nanoseconds since the Unix epoch.
     pub next_ns: i64,
     /// The pass in progress.
-    pub pass: Option<Pass>,
+    pub pass: Option<PassProgress>,
     /// The last complete pass.
     pub last: Option<ScrubPass>,
-    /// Number of the last order that was carried out; 0 for none.
-    pub ordered: u64,
-    /// Number of the last order to start a pass; 0 for none.
-    pub started: u64,
+    /// Sequence number of the last applied command, or 0.
+    pub last_command: u64,
+    /// Sequence number of the last start command, or 0.
+    pub last_start_command: u64,
 }
 
 /// A pass in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pass {
-    /// When it began.
+pub struct PassProgress {
+    /// Start time, in nanoseconds since the Unix epoch.
     pub started_ns: i64,
-    /// The last chunk that was checked; `None` before the first one.
+    /// The last chunk verified; `None` before the first one.
     pub cursor: Option<ChunkId>,
     /// Chunks verified.
     pub chunks: u64,
-    /// Their bytes.
+    /// Bytes verified.
     pub bytes: u64,
-    /// Bad copies found.
+    /// Corrupt replicas found.
     pub bad: u64,
 }
 
-impl Pass {
-    /// The fraction that is done, 0 to 1. Ids are hashes, so their position in the id range tells.
+impl PassProgress {
+    /// Returns the completed fraction, 0 to 1. Ids are hashes, so this is the cursor's position in
+    /// the id space.
     #[must_use]
     pub fn done(&self) -> f64 {
         let head = self.cursor.map_or(0, |id| {
@@ -57,14 +58,14 @@ impl Pass {
 }
 
 #[derive(Serialize, Deserialize)]
-struct File {
+struct CheckpointFile {
     format: u32,
     paused: bool,
     next_ns: i64,
     #[serde(default)]
-    ordered: u64,
+    last_command: u64,
     #[serde(default)]
-    started: u64,
+    last_start_command: u64,
     pass: Option<PassTable>,
     last: Option<LastTable>,
 }
@@ -87,7 +88,7 @@ struct LastTable {
     bad: u64,
 }
 
-impl Checkpoint {
+impl ScrubCheckpoint {
     /// Reads the checkpoint from a data directory; `None` if it is missing or invalid.
     #[must_use]
     pub fn load(dir: &Path) -> Option<Self> {
@@ -96,21 +97,21 @@ impl Checkpoint {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "cannot read the scrub's checkpoint; starting from the beginning");
+                tracing::warn!(path = %path.display(), %error, "cannot read the scrub checkpoint; restarting the pass");
                 return None;
             }
         };
         let parsed = Self::parse(&text);
         if parsed.is_none() {
-            tracing::warn!(path = %path.display(), "the scrub's checkpoint is invalid; starting from the beginning");
+            tracing::warn!(path = %path.display(), "the scrub checkpoint is invalid; restarting the pass");
         }
         parsed
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let file: File = toml::from_str(text)
+        let file: CheckpointFile = toml::from_str(text)
             .ok()
-            .filter(|file: &File| file.format == FORMAT)?;
+            .filter(|file: &CheckpointFile| file.format == FORMAT)?;
         let pass = match file.pass {
             None => None,
             Some(PassTable {
@@ -121,7 +122,7 @@ impl Checkpoint {
                 bad,
             }) => {
                 let cursor = cursor.map(|text| text.parse()).transpose().ok()?;
-                Some(Pass {
+                Some(PassProgress {
                     started_ns,
                     cursor,
                     chunks,
@@ -145,11 +146,11 @@ impl Checkpoint {
                 bad,
             },
         );
-        let File {
+        let CheckpointFile {
             paused,
             next_ns,
-            ordered,
-            started,
+            last_command,
+            last_start_command,
             ..
         } = file;
         Some(Self {
@@ -157,18 +158,18 @@ impl Checkpoint {
             next_ns,
             pass,
             last,
-            ordered,
-            started,
+            last_command,
+            last_start_command,
         })
     }
 
-    /// Writes the checkpoint to a data directory, durably.
+    /// Durably writes the checkpoint to a data directory.
     ///
     /// # Errors
-    /// The disk failed. The old checkpoint is still there then.
+    /// An I/O error. The old checkpoint remains.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         let pass = self.pass.map(
-            |Pass {
+            |PassProgress {
                  started_ns,
                  cursor,
                  chunks,
@@ -200,16 +201,16 @@ impl Checkpoint {
         let Self {
             paused,
             next_ns,
-            ordered,
-            started,
+            last_command,
+            last_start_command,
             ..
         } = *self;
-        let file = File {
+        let file = CheckpointFile {
             format: FORMAT,
             paused,
             next_ns,
-            ordered,
-            started,
+            last_command,
+            last_start_command,
             pass,
             last,
         };
@@ -223,10 +224,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_survives_and_nonsense_is_as_good_as_nothing() {
+    fn round_trips_and_ignores_invalid_files() {
         let tmp = tempfile::tempdir().expect("tmp");
-        assert_eq!(Checkpoint::load(tmp.path()), None);
-        let pass = Pass {
+        assert_eq!(ScrubCheckpoint::load(tmp.path()), None);
+        let pass = PassProgress {
             started_ns: 5,
             cursor: Some(ChunkId([0x80; 32])),
             chunks: 1,
@@ -240,17 +241,17 @@ mod tests {
             bytes: 4,
             bad: 5,
         };
-        let full = Checkpoint {
+        let full = ScrubCheckpoint {
             paused: true,
             next_ns: 9,
             pass: Some(pass),
             last: Some(last),
-            ordered: 8,
-            started: 7,
+            last_command: 8,
+            last_start_command: 7,
         };
-        for checkpoint in [Checkpoint::default(), full] {
+        for checkpoint in [ScrubCheckpoint::default(), full] {
             checkpoint.save(tmp.path()).expect("saved");
-            assert_eq!(Checkpoint::load(tmp.path()), Some(checkpoint));
+            assert_eq!(ScrubCheckpoint::load(tmp.path()), Some(checkpoint));
         }
         fs::write(
             tmp.path().join(FILE),
@@ -258,8 +259,8 @@ mod tests {
         )
         .expect("write");
         assert_eq!(
-            Checkpoint::load(tmp.path()),
-            Some(Checkpoint::default()),
+            ScrubCheckpoint::load(tmp.path()),
+            Some(ScrubCheckpoint::default()),
             "before orders were saved"
         );
         for text in [
@@ -269,21 +270,21 @@ mod tests {
             "format = 1\npaused = 7\n",
         ] {
             fs::write(tmp.path().join(FILE), text).expect("write");
-            assert_eq!(Checkpoint::load(tmp.path()), None, "{text:?}");
+            assert_eq!(ScrubCheckpoint::load(tmp.path()), None, "{text:?}");
         }
     }
 
     #[test]
-    fn the_part_done_is_the_place_among_the_ids() {
+    fn progress_is_the_position_in_the_id_space() {
         let done = |head: u8| {
-            Pass {
+            PassProgress {
                 cursor: Some(ChunkId([head; 32])),
-                ..Pass::default()
+                ..PassProgress::default()
             }
             .done()
         };
         assert!(
-            Pass::default().done() == 0.0
+            PassProgress::default().done() == 0.0
                 && (done(0x80) - 0.5).abs() < 0.01
                 && (done(0xff) - 1.0).abs() < 0.01
         );

@@ -1,45 +1,45 @@
-//! Decides how long a scrub pauses, and measures how fast it is. Pure: the caller passes the time.
+//! Scrub throttling and rate measurement. Pure: the caller passes the time.
 //!
-//! Source: Garage's tranquilizer. A pause is a multiple of an average step, so that the scrub takes a fixed part of the
-//! disk's capacity, however fast the disk is. Pauses are longer while others use the disk. They are shorter, down to
-//! none, if the remaining time would not suffice for the remaining chunks.
+//! Source: Garage's tranquilizer. The delay is a multiple of the average step time, so the scrub
+//! uses a fixed share of the disk's throughput. The delay grows under foreground load, and shrinks
+//! to zero if the pass would otherwise miss its deadline.
 
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-/// Weight of the newest step in the average: an eighth.
+/// Weight of the newest step in the exponential moving average.
 const WEIGHT: f64 = 0.125;
-/// Pauses are this many times as long when every thread of the disk pool is busy.
-const YIELD: f64 = 8.0;
-/// Fraction of the remaining time that is planned for. The rest is a reserve for interruptions.
+/// Factor applied to the delay when the I/O pool is fully busy.
+const BUSY_FACTOR: f64 = 8.0;
+/// Fraction of the remaining time to plan for. The rest is a margin for interruptions.
 const PLANNED: f64 = 0.8;
-/// Longest pause, so that the reported progress is not older than this.
+/// Maximum delay, which bounds the age of the reported progress.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Time over which the rate is measured.
+/// Window over which the rate is measured.
 const RATE_SPAN: Duration = Duration::from_secs(60);
-/// Shortest time between two samples.
+/// Minimum time between two samples.
 const SAMPLE_GAP: Duration = Duration::from_millis(500);
 
-/// What remains of a pass.
+/// The remaining work and time of a pass.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Left {
+pub(super) struct RemainingWork {
     /// Estimated number of chunks.
     pub(super) chunks: f64,
     /// Time until the deadline; `None` if there is none.
     pub(super) time: Option<Duration>,
 }
 
-/// The speed of a pass.
+/// The rate of a pass.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) struct Rate {
+pub(super) struct ScrubRate {
     pub(super) bytes_per_s: f64,
-    /// Fraction of the pass.
+    /// Fraction of the pass per second.
     pub(super) done_per_s: f64,
 }
 
-impl Rate {
-    /// Time until a pass is complete of which the fraction `done` is complete now.
+impl ScrubRate {
+    /// Returns the remaining time of a pass whose completed fraction is `done`.
     pub(super) fn eta(&self, done: f64) -> Option<Duration> {
         let seconds = (1.0 - done) / self.done_per_s;
         (self.done_per_s > 0.0)
@@ -49,14 +49,14 @@ impl Rate {
 }
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct ScrubPacer {
     tranquility: f64,
     /// Average time of a step in seconds.
     average: Option<f64>,
     samples: VecDeque<(Instant, u64, f64)>,
 }
 
-impl Pace {
+impl ScrubPacer {
     pub(super) fn new(tranquility: f64) -> Self {
         Self {
             tranquility,
@@ -74,10 +74,10 @@ impl Pace {
         );
     }
 
-    /// How long to pause now. `busy` is the fraction of the disk pool's threads that others use, 0 to 1.
-    pub(super) fn pause(&self, busy: f64, left: Left) -> Duration {
+    /// Returns the delay before the next step. `busy` is the utilization of the I/O pool, 0 to 1.
+    pub(super) fn pause(&self, busy: f64, left: RemainingWork) -> Duration {
         let average = self.average.unwrap_or(0.0);
-        let wanted = average * self.tranquility * (1.0 + (YIELD - 1.0) * busy.clamp(0.0, 1.0));
+        let wanted = average * self.tranquility * (1.0 + (BUSY_FACTOR - 1.0) * busy.clamp(0.0, 1.0));
         let allowed = left.time.map_or(f64::INFINITY, |time| {
             (time.as_secs_f64() * PLANNED / left.chunks.max(1.0) - average).max(0.0)
         });
@@ -105,18 +105,18 @@ impl Pace {
         }
     }
 
-    pub(super) fn forget_rate(&mut self) {
+    pub(super) fn reset_rate(&mut self) {
         self.samples.clear();
     }
 
-    /// The rate over the last minute; `None` if there is none.
-    pub(super) fn rate(&self, now: Instant) -> Option<Rate> {
+    /// Returns the rate over the last minute, or `None` if there was no progress.
+    pub(super) fn rate(&self, now: Instant) -> Option<ScrubRate> {
         let (from, from_bytes, from_done) = self.samples.front()?;
         let (_, bytes, done) = self.samples.back()?;
-        // Measured up to now, so that the rate of a scrub that stands still goes down.
+        // Measure up to now, so that the rate of a stalled scrub decays.
         let seconds = now.saturating_duration_since(*from).as_secs_f64();
         let bytes = bytes.saturating_sub(*from_bytes);
-        (bytes > 0 && seconds > 0.0).then(|| Rate {
+        (bytes > 0 && seconds > 0.0).then(|| ScrubRate {
             bytes_per_s: bytes as f64 / seconds,
             done_per_s: (done - from_done) / seconds,
         })
@@ -128,23 +128,23 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
-    const FREE: Left = Left {
+    const FREE: RemainingWork = RemainingWork {
         chunks: 1000.0,
         time: None,
     };
 
-    fn paced(step: Duration) -> Pace {
-        let mut pace = Pace::new(4.0);
+    fn paced(step: Duration) -> ScrubPacer {
+        let mut pace = ScrubPacer::new(4.0);
         (0..50).for_each(|_| pace.step(step));
         pace
     }
 
     #[test]
-    fn pauses_are_in_proportion_to_the_steps_and_longer_beside_others() {
+    fn delay_scales_with_step_time_and_load() {
         assert_eq!(
-            Pace::new(4.0).pause(0.0, FREE),
+            ScrubPacer::new(4.0).pause(0.0, FREE),
             Duration::ZERO,
-            "nothing is known yet"
+            "no step was recorded"
         );
         let pace = paced(10 * MS);
         assert_eq!(pace.pause(0.0, FREE).as_millis(), 40);
@@ -154,36 +154,36 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_shortens_pauses_down_to_none() {
+    fn deadline_shortens_delay_to_zero() {
         let pace = paced(10 * MS);
-        let left = |seconds| Left {
+        let left = |seconds| RemainingWork {
             chunks: 1000.0,
             time: Some(Duration::from_secs(seconds)),
         };
-        assert_eq!(pace.pause(0.0, left(1000)).as_millis(), 40, "time enough");
+        assert_eq!(pace.pause(0.0, left(1000)).as_millis(), 40, "the deadline is far away");
         assert_eq!(
             pace.pause(1.0, left(25)).as_millis(),
             10,
-            "20 ms for each, also beside others"
+            "20 ms per chunk, even under load"
         );
         assert_eq!(pace.pause(0.0, left(10)), Duration::ZERO);
         assert_eq!(pace.pause(0.0, left(0)), Duration::ZERO, "overdue");
     }
 
-    /// A pass with its pauses is done in time, whatever others do, if the disk is fast enough.
+    /// If the disk is fast enough, a pass meets its deadline under any foreground load.
     #[test]
-    fn a_pass_ends_in_time() {
+    fn pass_meets_its_deadline() {
         for (busy, chunks, seconds) in [
             (0.0, 1000, 1000),
             (1.0, 1000, 100),
             (1.0, 100, 2),
             (0.5, 5000, 90),
         ] {
-            let mut pace = Pace::new(4.0);
+            let mut pace = ScrubPacer::new(4.0);
             let mut left = Duration::from_secs(seconds);
             for n in 0..chunks {
                 pace.step(10 * MS);
-                let rest = Left {
+                let rest = RemainingWork {
                     chunks: f64::from(chunks - n),
                     time: Some(left),
                 };
@@ -195,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_of_the_last_minute_and_tells_the_end() {
+    fn rate_covers_last_minute_and_yields_eta() {
         let t0 = Instant::now();
-        let mut pace = Pace::new(4.0);
+        let mut pace = ScrubPacer::new(4.0);
         assert_eq!(pace.rate(t0), None);
         for second in 0..200_u32 {
             let factor = if second < 100 { 1 } else { 10 };
@@ -213,6 +213,6 @@ mod tests {
         let eta = rate.eta(0.5).expect("told").as_secs();
         assert!((98..=102).contains(&eta), "{eta}");
         let still = pace.rate(t0 + Duration::from_secs(400)).expect("there");
-        assert!(still.bytes_per_s < 3.0, "it stands still: {still:?}");
+        assert!(still.bytes_per_s < 3.0, "the rate decays: {still:?}");
     }
 }

@@ -1,108 +1,109 @@
-//! Runs a scrub.
+//! The scrub loop.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use dfs_common::{
     ChunkId,
     clock::unix_now_ns,
-    crash::{self, Point},
-    disk::{DiskEvent, DiskNotice, ScrubPass},
+    failpoint::{self, Failpoint},
+    disk_report::{DiskEventKind, DiskEvent, ScrubPass},
 };
 use dfs_proto::status::RpcError;
 use tokio::time::{Instant, sleep};
 
-use super::{Next, SAVE_AFTER, SAVE_CHUNKS, Scrub, checkpoint::Pass, nanos, pace::Left};
+use super::{ScrubStep, SAVE_AFTER, SAVE_CHUNKS, Scrubber, checkpoint::PassProgress, nanos, pace::RemainingWork};
 use crate::{
-    engine::{EngineError, Judged},
-    node::Node,
+    engine::{EngineError, VerifyOutcome},
+    node::StorageNode,
 };
 
-/// Ids listed at once.
+/// Number of ids per listing.
 const IDS: usize = 512;
-/// Pause before a pass continues if the disk cannot be listed.
-const TROUBLE: Duration = Duration::from_secs(10);
-/// Pause before the progress is saved again if that has failed. A disk that is full may stay so for long. And a disk is taken
-/// out if it fails in many ten seconds of five minutes, but must not be for one bad file.
-const SAVE_AGAIN_AFTER: Duration = if cfg!(test) {
+/// Retry delay after the volume could not be listed.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
+/// file does not take the volume offline. A full disk may also stay full for a long time.
+const SAVE_RETRY_DELAY: Duration = if cfg!(test) {
     SAVE_AFTER
 } else {
     Duration::from_secs(60)
 };
 
-/// The chunks that a pass reads next.
+/// Ids prefetched for the current pass.
 #[derive(Default)]
-struct Ahead {
+struct PrefetchedIds {
     ids: VecDeque<ChunkId>,
-    /// The chunk before them.
+    /// The id that precedes them.
     after: Option<ChunkId>,
 }
 
-/// Scrubs until it is cancelled.
+/// Scrubs until cancelled.
 ///
 /// # Cancel safety
-/// Cancel safe: chunks that were read but not noted are read again.
-pub(super) async fn run(scrub: &Arc<Scrub>, node: &Arc<Node>) {
-    let mut ahead = Ahead::default();
+/// Cancel safe: chunks that were verified but not recorded are verified again.
+pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
+    let mut prefetched = PrefetchedIds::default();
     let mut saved = (Instant::now(), 0);
     let mut failed: Option<Instant> = None;
     loop {
-        let is_due = scrub.state().unsaved
+        let is_due = scrubber.state().unsaved
             || saved.1 >= SAVE_CHUNKS
             || (saved.1 > 0 && saved.0.elapsed() >= SAVE_AFTER);
-        if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_AGAIN_AFTER) {
-            let error = save(scrub, node).await.err();
+        if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_RETRY_DELAY) {
+            let error = save(scrubber, node).await.err();
             if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
-                warn_unsaved(scrub, error);
+                warn_unsaved(scrubber, error);
             }
             saved = (Instant::now(), 0);
             failed = error.map(|_| Instant::now());
         }
-        let rest = match scrub.next(unix_now_ns()) {
-            Next::Rest(rest) => rest,
-            Next::Read(cursor) => match step(scrub, node, cursor, &mut ahead).await {
+        let delay = match scrubber.next(unix_now_ns()) {
+            ScrubStep::Sleep(delay) => delay,
+            ScrubStep::Read(cursor) => match step(scrubber, node, cursor, &mut prefetched).await {
                 Ok(pause) => {
                     saved.1 += 1;
                     pause
                 }
                 Err(error) => {
-                    tracing::warn!(disk = %scrub.disk.path().display(), %error, "the scrub cannot go on at the moment");
-                    TROUBLE
+                    tracing::warn!(disk = %scrubber.volume.path().display(), %error, "scrub step failed; retrying");
+                    RETRY_DELAY
                 }
             },
         };
-        let rest = if failed.is_some() {
-            rest.min(SAVE_AGAIN_AFTER)
+        let delay = if failed.is_some() {
+            delay.min(SAVE_RETRY_DELAY)
         } else {
-            rest
+            delay
         };
-        // Even without a pause, other tasks get their turn here.
+        // Yields to other tasks even if the delay is zero.
         tokio::select! {
-            () = sleep(rest) => {}
-            // An order is tried at once, because whoever gave it waits until it is saved.
-            () = scrub.wake.notified() => failed = None,
+            () = sleep(delay) => {}
+            // Try to persist a command immediately, because its sender waits for that.
+            () = scrubber.wake.notified() => failed = None,
         }
     }
 }
 
-/// Saves the progress on the disk, unless the disk was taken out: another one may be in its place.
+/// Saves the checkpoint, unless the volume is offline: a different disk may be mounted in its
+/// place.
 ///
 /// # Errors
-/// Why it cannot be written. It stays marked as unsaved then.
-pub(super) async fn save(scrub: &Arc<Scrub>, node: &Node) -> Result<(), String> {
-    if scrub.disk.failure().is_some() {
+/// The checkpoint cannot be written. It stays marked as unsaved.
+pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), String> {
+    if scrubber.volume.offline_reason().is_some() {
         return Ok(());
     }
     let checkpoint = {
-        let mut state = scrub.state();
+        let mut state = scrubber.state();
         state.unsaved = false;
         state.checkpoint
     };
-    crash::point(Point::ScrubVerified);
-    let disk = scrub.disk.clone();
+    failpoint::hit(Failpoint::ScrubVerified);
+    let volume = scrubber.volume.clone();
     let save = move || {
-        let path = disk.path();
-        disk.must_be_there()?;
-        disk.with(|_| {
+        let path = volume.path();
+        volume.check_mounted()?;
+        volume.with_engine(|_| {
             checkpoint
                 .save(path)
                 .map_err(|error| EngineError::io("write the checkpoint in", path, error))
@@ -111,9 +112,9 @@ pub(super) async fn save(scrub: &Arc<Scrub>, node: &Node) -> Result<(), String> 
     let saved = node.pool.run(save).await;
     let error = match saved {
         Ok(Ok(())) => {
-            let before = std::mem::replace(&mut scrub.state().saved, checkpoint.ordered);
-            if before != checkpoint.ordered {
-                // Whoever gave the order waits until it cannot be lost.
+            let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
+            if before != checkpoint.last_command {
+                // The sender of the command waits until it is persisted.
                 node.changes.wake();
             }
             return Ok(());
@@ -121,31 +122,31 @@ pub(super) async fn save(scrub: &Arc<Scrub>, node: &Node) -> Result<(), String> 
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    scrub.state().unsaved = true;
+    scrubber.state().unsaved = true;
     Err(error)
 }
 
-/// Warns that a restart would repeat a part of the pass and forget the last orders.
-pub(super) fn warn_unsaved(scrub: &Scrub, error: &str) {
-    tracing::warn!(disk = %scrub.disk.path().display(), error, "the checkpoint of the scrub cannot be written");
+/// Warns that a restart would repeat part of the pass and lose the last commands.
+pub(super) fn warn_unsaved(scrubber: &Scrubber, error: &str) {
+    tracing::warn!(disk = %scrubber.volume.path().display(), error, "cannot write the scrub checkpoint");
 }
 
-/// Reads the chunk after `cursor`, or ends the pass. Returns the following pause.
+/// Verifies the chunk after `cursor`, or finishes the pass. Returns the delay before the next step.
 async fn step(
-    scrub: &Arc<Scrub>,
-    node: &Arc<Node>,
+    scrubber: &Arc<Scrubber>,
+    node: &Arc<StorageNode>,
     cursor: Option<ChunkId>,
-    ahead: &mut Ahead,
+    prefetched: &mut PrefetchedIds,
 ) -> Result<Duration, RpcError> {
-    // The list is used up, or the pass goes on elsewhere: it was restarted, its disk has come back with an older state,
-    // or the last chunk could not be judged.
-    if ahead.ids.is_empty() || ahead.after != cursor {
-        let disk = scrub.disk.clone();
+    // List again if the prefetched ids are used up or the cursor has moved: the pass was restarted,
+    // the volume came back with an older checkpoint, or the last step failed.
+    if prefetched.ids.is_empty() || prefetched.after != cursor {
+        let volume = scrubber.volume.clone();
         let list = move || {
-            let ids = disk.with(|engine| engine.ids(cursor, IDS))?;
-            // An empty list is the end of the pass, unless a different directory was listed.
+            let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
+            // An empty list ends the pass, unless the disk was unmounted or replaced.
             if ids.is_empty() {
-                disk.must_be_there()?;
+                volume.check_mounted()?;
             }
             Ok::<_, EngineError>(ids)
         };
@@ -154,53 +155,53 @@ async fn step(
             .run(list)
             .await?
             .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
-        *ahead = Ahead {
+        *prefetched = PrefetchedIds {
             ids: ids.into(),
             after: cursor,
         };
     }
-    let Some(id) = ahead.ids.pop_front() else {
-        end(scrub, node);
+    let Some(id) = prefetched.ids.pop_front() else {
+        finish_pass(scrubber, node);
         return Ok(Duration::ZERO);
     };
-    ahead.after = Some(id);
+    prefetched.after = Some(id);
     let started = Instant::now();
-    let disk = scrub.disk.clone();
-    let judged = node
+    let volume = scrubber.volume.clone();
+    let outcome = node
         .pool
-        .run(move || disk.with(|engine| engine.judge(id, false)))
+        .run(move || volume.with_engine(|engine| engine.verify_or_quarantine(id, false)))
         .await?;
     let took = started.elapsed();
-    let bytes = match judged {
-        Ok(Judged::Whole(facts)) => Some(facts.length),
-        Ok(Judged::Missing) => None,
-        Ok(Judged::SetAside { reason }) => {
-            node.copy_set_aside(&scrub.disk, id, reason);
+    let bytes = match outcome {
+        Ok(VerifyOutcome::Intact(info)) => Some(info.length),
+        Ok(VerifyOutcome::Missing) => None,
+        Ok(VerifyOutcome::Quarantined { reason }) => {
+            node.on_quarantined(&scrubber.volume, id, reason);
             None
         }
-        Ok(Judged::Stays { .. }) => {
-            scrub.note_bad();
-            node.checks.suspect(id);
+        Ok(VerifyOutcome::QuarantineFailed { .. }) => {
+            scrubber.record_corrupt();
+            node.verify_queue.suspect(id);
             None
         }
         Err(error) => {
-            tracing::info!(chunk = %id, %error, "a copy cannot be read; it will be checked again");
-            node.checks.suspect(id);
+            tracing::info!(chunk = %id, %error, "cannot read a replica; verification will be retried");
+            node.verify_queue.suspect(id);
             None
         }
     };
-    Ok(note(scrub, node, (cursor, id), bytes, took))
+    Ok(advance_cursor(scrubber, node, (cursor, id), bytes, took))
 }
 
-/// Notes that the chunk after `from` was read. Returns the following pause.
-fn note(
-    scrub: &Scrub,
-    node: &Node,
+/// Advances the cursor from `from` to `id`. Returns the delay before the next step.
+fn advance_cursor(
+    scrubber: &Scrubber,
+    node: &StorageNode,
     (from, id): (Option<ChunkId>, ChunkId),
     bytes: Option<u32>,
     took: Duration,
 ) -> Duration {
-    let mut state = scrub.state();
+    let mut state = scrubber.state();
     state.pace.step(took);
     let Some(pass) = state
         .checkpoint
@@ -217,19 +218,19 @@ fn note(
     }
     let pass = *pass;
     state.pace.sample(Instant::now(), pass.bytes, pass.done());
-    let time = scrub.deadline_ns(pass).map(|deadline| {
+    let time = scrubber.deadline_ns(pass).map(|deadline| {
         Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
     });
     let chunks =
-        scrub.disk.with(|engine| Ok(engine.counts().0)).unwrap_or(0) as f64 * (1.0 - pass.done());
-    state.pace.pause(node.pool.busy(), Left { chunks, time })
+        scrubber.volume.with_engine(|engine| Ok(engine.counts().0)).unwrap_or(0) as f64 * (1.0 - pass.done());
+    state.pace.pause(node.pool.utilization(), RemainingWork { chunks, time })
 }
 
-/// Ends the pass. Every chunk that was on the disk when the pass came by has been read.
-fn end(scrub: &Scrub, node: &Node) {
+/// Finishes the pass and schedules the next one.
+fn finish_pass(scrubber: &Scrubber, node: &StorageNode) {
     let now_ns = unix_now_ns();
-    let mut state = scrub.state();
-    let Some(Pass {
+    let mut state = scrubber.state();
+    let Some(PassProgress {
         started_ns,
         chunks,
         bytes,
@@ -247,17 +248,17 @@ fn end(scrub: &Scrub, node: &Node) {
         bad,
     };
     state.checkpoint.last = Some(pass);
-    let interval = scrub.settings.interval.unwrap_or_default();
+    let interval = scrubber.settings.interval.unwrap_or_default();
     state.checkpoint.next_ns = started_ns.saturating_add(nanos(interval)).max(now_ns);
     state.unsaved = true;
     drop(state);
-    tracing::info!(disk = %scrub.disk.path().display(), chunks, bytes, bad, "a pass of the scrub is done");
-    let id = scrub.disk.id();
-    let path = scrub.disk.path().display().to_string();
-    node.changes.notice(DiskNotice {
+    tracing::info!(disk = %scrubber.volume.path().display(), chunks, bytes, bad, "scrub pass finished");
+    let id = scrubber.volume.id();
+    let path = scrubber.volume.path().display().to_string();
+    node.changes.record_event(DiskEvent {
         id,
         path,
-        what: DiskEvent::Pass(pass),
+        kind: DiskEventKind::Pass(pass),
     });
 }
 
@@ -265,35 +266,35 @@ fn end(scrub: &Scrub, node: &Node) {
 mod tests {
     use std::fs;
 
-    use dfs_common::disk::{ScrubOrder, ScrubVerb};
+    use dfs_common::disk_report::{ScrubCommand, ScrubAction};
 
     use super::*;
-    use crate::scrub::checkpoint::Checkpoint;
+    use crate::scrub::checkpoint::ScrubCheckpoint;
 
     #[tokio::test]
-    async fn an_order_that_could_not_be_saved_is_saved_later() {
+    async fn failed_checkpoint_write_is_retried() {
         let dir = tempfile::tempdir().expect("tmp");
-        let node = Node::with_disk(dir.path());
-        let scrub = node.scrubs[0].clone();
-        // A directory in the place of the temporary file makes the save fail.
+        let node = StorageNode::with_one_volume(dir.path());
+        let scrubber = node.scrubbers[0].clone();
+        // A directory at the path of the temporary file makes the save fail.
         let obstacle = dir.path().join("SCRUB.tmp");
         fs::create_dir(&obstacle).expect("mkdir");
-        scrub.order(ScrubOrder {
-            number: 1,
-            verb: ScrubVerb::Pause,
+        scrubber.apply_command(ScrubCommand {
+            seq: 1,
+            action: ScrubAction::Pause,
         });
-        save(&scrub, &node).await.expect_err("in the way");
-        assert!(scrub.state().unsaved && !scrub.has_saved(1));
+        save(&scrubber, &node).await.expect_err("the temporary path is a directory");
+        assert!(scrubber.state().unsaved && !scrubber.has_saved(1));
         fs::remove_dir(&obstacle).expect("rmdir");
         let is_saved = async {
-            while !scrub.has_saved(1) {
+            while !scrubber.has_saved(1) {
                 node.changes.woken().await;
             }
         };
         tokio::select! {
-            () = run(&scrub, &node) => {}
+            () = run(&scrubber, &node) => {}
             () = is_saved => {}
         }
-        assert!(Checkpoint::load(dir.path()).is_some_and(|saved| saved.paused));
+        assert!(ScrubCheckpoint::load(dir.path()).is_some_and(|saved| saved.paused));
     }
 }

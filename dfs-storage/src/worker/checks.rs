@@ -1,17 +1,20 @@
-//! Verifies copies: because metadata asks whether they are whole, or because someone could not read them.
+//! The verification queue, for replicas that the leader wants confirmed and replicas that failed a
+//! read.
 //!
-//! ```text
-//!   metadata asks (a sibling is to be deleted; a client has reported a bad copy) ──┐
-//!   a read for a client, a repair or an inventory failed, a scrub met an error ────┴─► queue ─► read in full
-//!                                                                                                │
-//!                            whole: confirmed    missing: reported    bad: set aside, reported ◄─┤
-//!                                             unreadable: again after a while, for half a minute ┘ then set aside
-//! ```
+//! | result of reading the replica in full | action |
+//! |---|---|
+//! | intact | confirmed to the leader |
+//! | missing | reported |
+//! | corrupt | quarantined and reported |
+//! | unreadable | retried for half a minute, then quarantined |
 //!
-//! Copies are verified one at a time: nothing that waits for the result is urgent, and clients read from the same disk.
-//! Nobody's report of a bad copy is trusted, neither that of a client nor a failed read of our own: only the result of
-//! this check counts. An error of the disk is no verdict either, because it may pass. The queue need not survive a
-//! restart, because metadata asks again if it hears nothing.
+//! The leader requests verification before it deletes another replica of the chunk, and when a
+//! client reports corruption. Reports from clients and local read errors are only hints: a replica
+//! is quarantined only after a full read confirms the problem, and I/O errors are retried because
+//! they may be transient.
+//!
+//! Replicas are verified one at a time, because nothing urgent depends on the result and clients
+//! read from the same disk. The queue is not persistent; the leader repeats its requests.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -27,69 +30,69 @@ use tokio::{
 };
 
 use crate::{
-    disks::Disk,
-    engine::{EngineError, Held, Judged},
-    node::Node,
+    disks::Volume,
+    engine::{EngineError, ChunkEntry, VerifyOutcome},
+    node::StorageNode,
 };
 
-/// Most waiting chunks. Metadata asks for 64 at once.
+/// Maximum queue length. The leader requests 64 replicas at a time.
 const QUEUE_MAX: usize = 4096;
-/// Number of whole copies that are reported together, and how long the first one waits for the others.
+/// Confirmations are reported in batches of this size, or after `BATCH_TIME`.
 const BATCH: usize = 16;
 const BATCH_TIME: Duration = Duration::from_secs(1);
-/// First pause after a disk error; doubled each time.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Pauses before an unreadable copy is given up: 1, 2, 4, 8 and 16 seconds.
-const PAUSES: u32 = 5;
+/// Initial retry delay after an I/O error; doubles each time.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Retries before an unreadable replica is quarantined: after 1, 2, 4, 8 and 16 seconds.
+const RETRIES: u32 = 5;
 
-/// Why a copy is verified, and how that went so far.
+/// State of one queued verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Case {
-    /// Whether a read has failed, so that metadata may have heard that the copy is lost.
+struct VerifyTask {
+    /// Whether a read has failed, so that the leader may consider the replica lost.
     suspect: bool,
     /// Consecutive failures to read this file.
     failures: u32,
-    /// Consecutive failures for other reasons, such as a disk that was taken out. They say nothing about the copy.
-    others: u32,
+    /// Consecutive failures unrelated to this file, such as an offline volume.
+    other_failures: u32,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    cases: HashMap<ChunkId, Case>,
-    now: VecDeque<ChunkId>,
-    later: Vec<(Instant, ChunkId)>,
+struct QueueState {
+    tasks: HashMap<ChunkId, VerifyTask>,
+    ready: VecDeque<ChunkId>,
+    delayed: Vec<(Instant, ChunkId)>,
 }
 
-impl Queue {
+impl QueueState {
     fn push(&mut self, id: ChunkId, suspect: bool) -> bool {
-        if let Some(case) = self.cases.get_mut(&id) {
-            case.suspect |= suspect;
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.suspect |= suspect;
             return false;
         }
-        if self.cases.len() >= QUEUE_MAX {
+        if self.tasks.len() >= QUEUE_MAX {
             return false;
         }
-        self.cases.insert(
+        self.tasks.insert(
             id,
-            Case {
+            VerifyTask {
                 suspect,
                 failures: 0,
-                others: 0,
+                other_failures: 0,
             },
         );
-        self.now.push_back(id);
+        self.ready.push_back(id);
         true
     }
 
-    /// Metadata wants to know about these copies. It repeats its questions in each heartbeat, so those that it no longer
-    /// asks are dropped: on a slow disk they would otherwise hold up the others.
-    fn ask(&mut self, ids: Vec<ChunkId>) {
-        let asked: HashSet<ChunkId> = ids.iter().copied().collect();
-        let Self { cases, now, .. } = self;
+    /// Replaces the leader's requests. The leader repeats them in each heartbeat, so those that it
+    /// no longer sends are dropped; on a slow disk they would delay the others.
+    fn set_requested(&mut self, ids: Vec<ChunkId>) {
+        let requested: HashSet<ChunkId> = ids.iter().copied().collect();
+        let Self { tasks, ready: now, .. } = self;
         now.retain(|id| {
-            let is_wanted = asked.contains(id) || cases.get(id).is_some_and(|case| case.suspect);
+            let is_wanted = requested.contains(id) || tasks.get(id).is_some_and(|task| task.suspect);
             if !is_wanted {
-                cases.remove(id);
+                tasks.remove(id);
             }
             is_wanted
         });
@@ -98,84 +101,84 @@ impl Queue {
         }
     }
 
-    /// The next copy to verify, or the time when there will be one.
-    fn next(&mut self, now: Instant) -> Result<(ChunkId, Case), Option<Instant>> {
-        let due = self.later.iter().position(|(at, _)| *at <= now);
+    /// Returns the next replica to verify, or else the time of the next retry, if any.
+    fn next(&mut self, now: Instant) -> Result<(ChunkId, VerifyTask), Option<Instant>> {
+        let due = self.delayed.iter().position(|(at, _)| *at <= now);
         let id = due
-            .map(|at| self.later.swap_remove(at).1)
-            .or_else(|| self.now.pop_front());
+            .map(|at| self.delayed.swap_remove(at).1)
+            .or_else(|| self.ready.pop_front());
         match id {
-            Some(id) => Ok((id, self.cases.get(&id).copied().unwrap_or_default())),
-            None => Err(self.later.iter().map(|(at, _)| *at).min()),
+            Some(id) => Ok((id, self.tasks.get(&id).copied().unwrap_or_default())),
+            None => Err(self.delayed.iter().map(|(at, _)| *at).min()),
         }
     }
 
-    /// Postpones a copy that could not be read, because of its own file or for another reason. The number of failures
-    /// decides whether the next attempt is the last.
-    fn put_off(&mut self, id: ChunkId, is_its_own: bool, now: Instant) {
-        let case = self.cases.entry(id).or_default();
-        let pause = AGAIN_AFTER * 2_u32.pow(case.failures.max(case.others).min(PAUSES));
-        (case.failures, case.others) = if is_its_own {
-            (case.failures + 1, 0)
+    /// Schedules a retry. Only errors specific to the replica's file count towards quarantining it.
+    fn schedule_retry(&mut self, id: ChunkId, is_file_error: bool, now: Instant) {
+        let task = self.tasks.entry(id).or_default();
+        let pause = RETRY_DELAY * 2_u32.pow(task.failures.max(task.other_failures).min(RETRIES));
+        (task.failures, task.other_failures) = if is_file_error {
+            (task.failures + 1, 0)
         } else {
-            (0, case.others.saturating_add(1))
+            (0, task.other_failures.saturating_add(1))
         };
-        self.later.push((now + pause, id));
+        self.delayed.push((now + pause, id));
     }
 }
 
-/// The queue of copies to verify. Clones share it.
+/// The queue of replicas to verify. Clones share the queue.
 #[derive(Clone, Debug, Default)]
-pub struct Checks {
-    queue: Arc<Mutex<Queue>>,
+pub struct VerifyQueue {
+    queue: Arc<Mutex<QueueState>>,
     pushed: Arc<Notify>,
 }
 
-impl Checks {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl VerifyQueue {
+    fn queue(&self) -> MutexGuard<'_, QueueState> {
         self.queue.lock()
     }
 
-    /// Sets the copies that metadata asks about. Copies that already wait, or do not fit, are ignored.
+    /// Sets the replicas that the leader wants verified. Ignores ids that are already queued or do
+    /// not fit.
     pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>) {
         let ids: Vec<ChunkId> = ids.into_iter().collect();
         if ids.is_empty() {
-            return; // nothing is held up by earlier questions
+            return; // earlier requests delay nothing
         }
-        self.queue().ask(ids);
+        self.queue().set_requested(ids);
         self.pushed.notify_one();
     }
 
-    /// Adds a copy that could not be read.
+    /// Queues a replica that failed a read.
     pub fn suspect(&self, id: ChunkId) {
         if self.queue().push(id, true) {
             self.pushed.notify_one();
         }
     }
 
-    /// Starts the worker; it ends with the node.
-    pub fn start(&self, node: &Arc<Node>) {
-        node.spawn_until_stop(self.clone().work(node.clone()));
+    /// Spawns the verification task, which runs until the node stops.
+    pub fn start(&self, node: &Arc<StorageNode>) {
+        node.spawn_until_stop(self.clone().run(node.clone()));
     }
 
-    async fn work(self, node: Arc<Node>) {
-        let mut whole = Vec::new();
+    async fn run(self, node: Arc<StorageNode>) {
+        let mut intact = Vec::new();
         let mut since = Instant::now();
         loop {
             let next = self.queue().next(Instant::now());
-            if next.is_err() || whole.len() >= BATCH || since.elapsed() >= BATCH_TIME {
-                let told = std::mem::take(&mut whole);
-                if !told.is_empty() {
-                    node.changes.confirmed(told);
+            if next.is_err() || intact.len() >= BATCH || since.elapsed() >= BATCH_TIME {
+                let batch = std::mem::take(&mut intact);
+                if !batch.is_empty() {
+                    node.changes.record_confirmed(batch);
                 }
             }
             match next {
-                Ok((id, case)) => {
-                    if self.check(&node, id, case).await {
-                        if whole.is_empty() {
+                Ok((id, task)) => {
+                    if self.verify(&node, id, task).await {
+                        if intact.is_empty() {
                             since = Instant::now();
                         }
-                        whole.push(id);
+                        intact.push(id);
                     }
                 }
                 Err(None) => self.pushed.notified().await,
@@ -187,144 +190,146 @@ impl Checks {
         }
     }
 
-    /// Verifies one copy. Returns whether it is whole.
-    async fn check(&self, node: &Node, id: ChunkId, case: Case) -> bool {
-        let give_up = case.failures >= PAUSES;
-        let disks = node.disks.clone();
-        let judged = node.pool.run(move || judge(&disks, id, give_up)).await;
-        let (failure, is_its_own) = match judged {
-            Ok(Ok((_, Judged::Whole(facts)))) => {
-                // Not `case`: a read may have failed while the copy was verified.
-                let case = self.queue().cases.remove(&id);
-                if case.is_some_and(|case| case.suspect) {
-                    node.changes.added(Held {
+    /// Verifies one replica and returns whether it is intact.
+    async fn verify(&self, node: &StorageNode, id: ChunkId, task: VerifyTask) -> bool {
+        let last_attempt = task.failures >= RETRIES;
+        let volumes = node.volumes.clone();
+        let outcome = node.pool.run(move || verify_replica(&volumes, id, last_attempt)).await;
+        let (failure, is_file_error) = match outcome {
+            Ok(Ok((_, VerifyOutcome::Intact(info)))) => {
+                // Read the task again: a read may have failed during verification.
+                let task = self.queue().tasks.remove(&id);
+                if task.is_some_and(|task| task.suspect) {
+                    node.changes.record_added(ChunkEntry {
                         id,
-                        file_id: facts.file_id,
-                        length: facts.length,
+                        file_id: info.file_id,
+                        length: info.length,
                     });
                 }
                 return true;
             }
-            Ok(Ok((Some(disk), Judged::SetAside { reason }))) => {
-                self.queue().cases.remove(&id);
-                node.copy_set_aside(&disk, id, reason);
+            Ok(Ok((Some(volume), VerifyOutcome::Quarantined { reason }))) => {
+                self.queue().tasks.remove(&id);
+                node.on_quarantined(&volume, id, reason);
                 return false;
             }
-            Ok(Ok((_, Judged::Missing | Judged::SetAside { .. }))) => {
-                node.changes.removed(id);
+            Ok(Ok((_, VerifyOutcome::Missing | VerifyOutcome::Quarantined { .. }))) => {
+                node.changes.record_removed(id);
                 node.changes.wake();
-                self.queue().cases.remove(&id);
+                self.queue().tasks.remove(&id);
                 return false;
             }
-            Ok(Ok((_, Judged::Stays { reason }))) => {
-                tracing::error!(chunk = %id, reason, "a bad copy does not count any more");
-                // Inventories will list the copy again, so it is checked until it is gone.
-                node.changes.removed(id);
+            Ok(Ok((_, VerifyOutcome::QuarantineFailed { reason }))) => {
+                tracing::error!(chunk = %id, reason, "cannot quarantine a corrupt replica; reporting it as lost");
+                // Full chunk reports will list the replica again, so keep verifying it until it is
+                // gone.
+                node.changes.record_removed(id);
                 node.changes.wake();
                 let mut queue = self.queue();
-                queue.put_off(id, true, Instant::now());
-                // If the copy is found whole later, metadata must hear of it.
-                queue.cases.entry(id).or_default().suspect = true;
+                queue.schedule_retry(id, true, Instant::now());
+                // If the replica is later found intact, it must be reported again.
+                queue.tasks.entry(id).or_default().suspect = true;
                 return false;
             }
-            Ok(Err(error)) => (error.to_string(), error.is_of_one_file()),
+            Ok(Err(error)) => (error.to_string(), error.is_file_error()),
             Err(error) => (error.to_string(), false),
         };
-        if give_up && is_its_own {
-            tracing::error!(chunk = %id, error = failure, "a copy can neither be read nor set aside: it does not count any more");
-            // The copy counts again when an inventory can read it.
-            node.changes.removed(id);
+        if last_attempt && is_file_error {
+            tracing::error!(chunk = %id, error = failure, "cannot read or quarantine a replica; reporting it as lost");
+            // The replica is reported again if a full chunk report can read it.
+            node.changes.record_removed(id);
             node.changes.wake();
-            self.queue().cases.remove(&id);
+            self.queue().tasks.remove(&id);
         } else {
-            // Thousands of copies may wait here if their disk was taken out, which was reported already.
-            if is_its_own || case.others == 0 {
-                tracing::warn!(chunk = %id, error = failure, "a copy cannot be read; it will be checked again");
+            // Log only once per replica if its volume is offline: thousands may be queued, and the
+            // volume failure was already logged.
+            if is_file_error || task.other_failures == 0 {
+                tracing::warn!(chunk = %id, error = failure, "cannot read a replica; verification will be retried");
             }
-            self.queue().put_off(id, is_its_own, Instant::now());
+            self.queue().schedule_retry(id, is_file_error, Instant::now());
         }
         false
     }
 }
 
-/// Judges the copy on this node, and returns the disk on which it is.
-fn judge(
-    disks: &crate::disks::Disks,
+/// Verifies the local replica of a chunk, and returns its volume with the outcome.
+fn verify_replica(
+    volumes: &crate::disks::VolumeSet,
     id: ChunkId,
-    give_up: bool,
-) -> Result<(Option<Arc<Disk>>, Judged), EngineError> {
-    match disks.holder(id)?.cloned() {
-        Some(disk) => disk
-            .with(|engine| engine.judge(id, give_up))
-            .map(|judged| (Some(disk), judged)),
-        None => Ok((None, Judged::Missing)),
+    last_attempt: bool,
+) -> Result<(Option<Arc<Volume>>, VerifyOutcome), EngineError> {
+    match volumes.locate(id)?.cloned() {
+        Some(volume) => volume
+            .with_engine(|engine| engine.verify_or_quarantine(id, last_attempt))
+            .map(|outcome| (Some(volume), outcome)),
+        None => Ok((None, VerifyOutcome::Missing)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{ChunkEngine as _, ChunkFacts};
+    use crate::engine::{ChunkEngine as _, ChunkInfo};
 
     #[tokio::test]
-    async fn a_copy_that_becomes_suspect_while_it_is_verified_counts_again() {
+    async fn replica_suspected_during_verification_is_reported_again() {
         let dir = tempfile::tempdir().expect("tmp");
-        let node = Node::with_disk(dir.path());
-        let facts = ChunkFacts::of(ChunkId([1; 32]), b"x");
-        let mut writer = node.disks.begin(facts.clone()).expect("begins");
+        let node = StorageNode::with_one_volume(dir.path());
+        let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
+        let mut writer = node.volumes.begin(info.clone()).expect("begins");
         writer
             .append(&[bytes::Bytes::from_static(b"x")])
             .expect("appends");
         writer.finish().expect("finishes");
-        let checks = Checks::default();
-        checks.submit([facts.id]);
-        let (id, case) = checks.queue().next(Instant::now()).expect("due");
-        checks.suspect(id);
-        assert!(checks.check(&node, id, case).await);
+        let queue = VerifyQueue::default();
+        queue.submit([info.id]);
+        let (id, task) = queue.queue().next(Instant::now()).expect("due");
+        queue.suspect(id);
+        assert!(queue.verify(&node, id, task).await);
         assert_eq!(
-            node.changes.difference().added.len(),
+            node.changes.next_report().added.len(),
             1,
-            "metadata may have heard that it is lost"
+            "the leader may consider the replica lost"
         );
     }
 
     #[test]
-    fn what_cannot_be_read_is_looked_at_for_half_a_minute() {
-        let mut queue = Queue::default();
+    fn unreadable_replica_is_retried_for_half_a_minute() {
+        let mut queue = QueueState::default();
         let id = ChunkId([1; 32]);
         let start = Instant::now();
         let mut now = start;
         assert!(queue.push(id, false) && !queue.push(id, true));
-        let (got, case) = queue.next(now).expect("due");
+        let (got, task) = queue.next(now).expect("due");
         assert_eq!(
-            (got, case),
+            (got, task),
             (
                 id,
-                Case {
+                VerifyTask {
                     suspect: true,
                     failures: 0,
-                    others: 0
+                    other_failures: 0
                 }
             )
         );
-        let mut looks = 1;
+        let mut attempts = 1;
         loop {
-            queue.put_off(id, true, now);
+            queue.schedule_retry(id, true, now);
             let at = queue.next(now).expect_err("not yet").expect("later");
             assert_eq!(
                 queue.next(at),
                 Ok((
                     id,
-                    Case {
+                    VerifyTask {
                         suspect: true,
-                        failures: looks,
-                        others: 0
+                        failures: attempts,
+                        other_failures: 0
                     }
                 ))
             );
             now = at;
-            looks = looks + 1;
-            if looks > PAUSES {
+            attempts = attempts + 1;
+            if attempts > RETRIES {
                 break;
             }
         }
@@ -332,39 +337,39 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_was_away_says_nothing_about_its_copies() {
-        let mut queue = Queue::default();
+    fn offline_volume_does_not_count_against_replica() {
+        let mut queue = QueueState::default();
         let id = ChunkId([1; 32]);
         let mut now = Instant::now();
         queue.push(id, true);
         assert!(queue.next(now).is_ok());
         for own in [true, true, false, false, false, false, false, false, false] {
-            queue.put_off(id, own, now);
+            queue.schedule_retry(id, own, now);
             now = queue.next(now).expect_err("not yet").expect("later");
             assert_eq!(
                 queue.next(now).expect("due").1.failures > 0,
                 own,
-                "then it is given the whole time again"
+                "an unrelated error resets the failure count"
             );
         }
     }
 
     #[test]
-    fn questions_that_metadata_does_not_repeat_are_dropped() {
-        let mut queue = Queue::default();
+    fn requests_not_repeated_by_leader_are_dropped() {
+        let mut queue = QueueState::default();
         let id = |n| ChunkId([n; 32]);
-        queue.ask(vec![id(1), id(2)]);
+        queue.set_requested(vec![id(1), id(2)]);
         queue.push(id(3), true);
-        queue.ask(vec![id(2), id(4)]);
+        queue.set_requested(vec![id(2), id(4)]);
         let order: Vec<_> = std::iter::from_fn(|| queue.next(Instant::now()).ok())
             .map(|(id, _)| id.0[0])
             .collect();
-        assert_eq!((order, queue.cases.len()), (vec![2, 3, 4], 3));
+        assert_eq!((order, queue.tasks.len()), (vec![2, 3, 4], 3));
     }
 
     #[test]
     fn the_queue_is_bounded() {
-        let mut queue = Queue::default();
+        let mut queue = QueueState::default();
         let id = |n: u32| ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]));
         let taken = (0..2 * QUEUE_MAX as u32)
             .filter(|n| queue.push(id(*n), false))

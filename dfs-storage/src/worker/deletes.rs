@@ -1,9 +1,9 @@
-//! Deletes the chunks that metadata has doomed, and confirms them in the next heartbeat.
+//! Executes the leader's delete commands and confirms them in the next heartbeat.
 //!
-//! Metadata repeats orders that are not confirmed, so a chunk that is already queued is not queued again. A chunk that
-//! could not be deleted is left alone for `REST`: its inode may be bad, and the same error with every heartbeat would
-//! look like a failing disk. An order is dropped if it has waited for long or there is a new leader, because others may
-//! rely on the copy by then.
+//! The leader repeats unconfirmed commands, so the queue is deduplicated. A failed deletion is not
+//! retried for `RETRY_DELAY`: its inode may be bad, and the same error on every heartbeat would
+//! look like a failing disk. A command expires after `COMMAND_TTL` or on a leader change, because
+//! the cluster may rely on the replica again by then.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -13,30 +13,31 @@ use std::{
 
 use dfs_common::{
     ChunkId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{engine::ChunkEngine, node::Node};
+use crate::{engine::ChunkEngine, node::StorageNode};
 
-/// Most waiting chunks.
+/// Maximum queue length.
 const QUEUE: usize = 65_536;
-/// Chunks deleted in one piece of disk work, so that deletions share the disk threads with all other work.
+/// Chunks deleted per I/O job, so that deletions share the I/O pool with other work.
 const BATCH: usize = 64;
 
-/// How long an order is valid. Metadata counts a copy again a minute after it ordered the deletion, at the earliest.
-const GOOD_FOR: Duration = Duration::from_secs(30);
+/// How long a command is valid. The leader counts a replica again no earlier than one minute after
+/// the command.
+const COMMAND_TTL: Duration = Duration::from_secs(30);
 
-/// How long a chunk that could not be deleted is left alone.
-const REST: Duration = Duration::from_secs(60);
+/// Delay before a failed deletion is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Epoch and term of the leader that gave an order.
+/// Epoch and term of the leader that sent a command.
 type Term = (u64, u64);
 
 #[derive(Clone, Copy, Debug)]
-struct Order {
+struct DeleteCommand {
     id: ChunkId,
     term: Term,
     at: Instant,
@@ -44,82 +45,82 @@ struct Order {
 
 /// The queue of chunks to delete.
 #[derive(Clone, Debug)]
-pub struct Deletes {
-    queue: mpsc::Sender<Order>,
-    queued: Arc<Mutex<Queued>>,
+pub struct DeleteQueue {
+    queue: mpsc::Sender<DeleteCommand>,
+    queued: Arc<Mutex<QueueState>>,
 }
 
 #[derive(Debug, Default)]
-struct Queued {
+struct QueueState {
     ids: HashSet<ChunkId>,
-    /// Chunks that could not be deleted, and when to try them again.
-    resting: HashMap<ChunkId, Instant>,
-    /// Term of the last leader that gave an order.
+    /// Failed deletions and the times at which they may be retried.
+    retry_after: HashMap<ChunkId, Instant>,
+    /// Term of the latest leader that sent a command.
     term: Term,
 }
 
-impl Queued {
-    fn is_good(&self, order: &Order, now: Instant) -> bool {
-        order.term == self.term && now.saturating_duration_since(order.at) < GOOD_FOR
+impl QueueState {
+    fn is_valid(&self, command: &DeleteCommand, now: Instant) -> bool {
+        command.term == self.term && now.saturating_duration_since(command.at) < COMMAND_TTL
     }
 }
 
-impl Deletes {
-    /// Starts the worker; it ends with the node.
+impl DeleteQueue {
+    /// Spawns the deletion task, which runs until the node stops.
     #[must_use]
-    pub fn start(node: &Arc<Node>) -> Self {
+    pub fn start(node: &Arc<StorageNode>) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE);
         let deletes = Self {
             queue,
             queued: Arc::default(),
         };
-        node.spawn_until_stop(deletes.clone().work(waiting, node.clone()));
+        node.spawn_until_stop(deletes.clone().run(waiting, node.clone()));
         deletes
     }
 
-    fn queued(&self) -> MutexGuard<'_, Queued> {
+    fn queued(&self) -> MutexGuard<'_, QueueState> {
         self.queued.lock()
     }
 
-    /// Queues chunks that the leader of `term` wants deleted.
+    /// Queues delete commands from the leader of `term`.
     pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
         let mut queued = self.queued();
         let at = Instant::now();
         queued.term = term;
-        queued.resting.retain(|_, until| *until > at);
+        queued.retry_after.retain(|_, until| *until > at);
         for id in ids {
-            if queued.resting.contains_key(&id) {
+            if queued.retry_after.contains_key(&id) {
                 continue;
             }
-            if queued.ids.insert(id) && self.queue.try_send(Order { id, term, at }).is_err() {
+            if queued.ids.insert(id) && self.queue.try_send(DeleteCommand { id, term, at }).is_err() {
                 queued.ids.remove(&id);
                 return;
             }
         }
     }
 
-    async fn work(self, mut waiting: mpsc::Receiver<Order>, node: Arc<Node>) {
-        let mut orders = Vec::with_capacity(BATCH);
-        while waiting.recv_many(&mut orders, BATCH).await > 0 {
-            let batch: Vec<ChunkId> = orders.iter().map(|order| order.id).collect();
+    async fn run(self, mut waiting: mpsc::Receiver<DeleteCommand>, node: Arc<StorageNode>) {
+        let mut commands = Vec::with_capacity(BATCH);
+        while waiting.recv_many(&mut commands, BATCH).await > 0 {
+            let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
             let deletes = self.clone();
-            let asked = std::mem::take(&mut orders);
-            let is_good = move |order: &Order| deletes.queued().is_good(order, Instant::now());
+            let pending = std::mem::take(&mut commands);
+            let is_valid = move |command: &DeleteCommand| deletes.queued().is_valid(command, Instant::now());
             let stop = node.stop.clone();
             match node
-                .on_disk(move |engine| Ok(delete_all(engine, &asked, is_good, &stop)))
+                .with_engine(move |engine| Ok(delete_all(engine, &pending, is_valid, &stop)))
                 .await
             {
                 Ok((done, failed)) => {
-                    crash::point(Point::ChunksDeleted);
-                    node.changes.deleted(&done);
-                    let until = Instant::now() + REST;
+                    failpoint::hit(Failpoint::ChunksDeleted);
+                    node.changes.record_deleted(&done);
+                    let until = Instant::now() + RETRY_DELAY;
                     self.queued()
-                        .resting
+                        .retry_after
                         .extend(failed.into_iter().map(|id| (id, until)));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "chunks could not be deleted; metadata asks again")
+                    tracing::warn!(%error, "cannot delete chunks; the leader will repeat the command")
                 }
             }
             let mut queued = self.queued();
@@ -130,25 +131,25 @@ impl Deletes {
     }
 }
 
-/// Returns the chunks that were deleted, and those that could not be.
+/// Returns the deleted chunks and the chunks that failed.
 fn delete_all(
     engine: &dyn ChunkEngine,
-    orders: &[Order],
-    is_good: impl Fn(&Order) -> bool,
+    commands: &[DeleteCommand],
+    is_valid: impl Fn(&DeleteCommand) -> bool,
     stop: &CancellationToken,
 ) -> (Vec<ChunkId>, Vec<ChunkId>) {
-    let mut done = Vec::with_capacity(orders.len());
+    let mut done = Vec::with_capacity(commands.len());
     let mut failed = Vec::new();
-    // Checked one by one, because each deletion may take long.
-    for Order { id, .. } in orders.iter().filter(|order| is_good(order)).copied() {
+    // Check each command just before executing it, because a deletion can be slow.
+    for DeleteCommand { id, .. } in commands.iter().filter(|command| is_valid(command)).copied() {
         match engine.delete(id) {
             Ok(_) => done.push(id),
-            // A node that stops takes its disks out. Metadata gives the order again when the node is back.
+            // Shutdown takes the volumes offline. The leader repeats the command after the restart.
             Err(error) if stop.is_cancelled() => {
-                tracing::debug!(chunk = %id, %error, "a chunk was not deleted before the node stopped");
+                tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");
             }
             Err(error) => {
-                tracing::warn!(chunk = %id, %error, "a chunk could not be deleted; it is tried again in {REST:?}");
+                tracing::warn!(chunk = %id, %error, "cannot delete a chunk; retrying in {RETRY_DELAY:?}");
                 failed.push(id);
             }
         }
@@ -161,23 +162,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_good_for_a_while_and_under_its_leader() {
+    fn command_expires_with_time_and_leader_change() {
         let at = Instant::now();
-        let order = Order {
+        let command = DeleteCommand {
             id: ChunkId([1; 32]),
             term: (0, 7),
             at,
         };
-        let mut queued = Queued {
+        let mut queued = QueueState {
             term: (0, 7),
-            ..Queued::default()
+            ..QueueState::default()
         };
-        assert!(queued.is_good(&order, at + Duration::from_secs(29)));
-        assert!(!queued.is_good(&order, at + GOOD_FOR));
+        assert!(queued.is_valid(&command, at + Duration::from_secs(29)));
+        assert!(!queued.is_valid(&command, at + COMMAND_TTL));
         queued.term = (0, 8);
         assert!(
-            !queued.is_good(&order, at),
-            "the next leader may count the copy"
+            !queued.is_valid(&command, at),
+            "the next leader may rely on the replica"
         );
     }
 }

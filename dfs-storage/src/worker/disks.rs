@@ -1,13 +1,14 @@
-//! Monitors the disks: takes out those that have failed, and brings back those that work again.
+//! The volume monitor: takes failed volumes offline and brings recovered ones back online.
 //!
-//! Each disk is probed every few seconds, and at once after an error. Probes do not use the disk pool, because all its
-//! threads may be waiting for the disk in question. [`crate::disks`] decides what follows from them.
+//! Each volume is probed every few seconds, and immediately after an I/O error. Probes bypass the
+//! I/O pool, because all of its threads may be blocked on the disk being probed. [`crate::volume`]
+//! evaluates the results.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use dfs_common::{
     ChunkId, Uuid,
-    disk::{DiskEvent, DiskNotice},
+    disk_report::{DiskEventKind, DiskEvent},
 };
 use tokio::{
     task::JoinHandle,
@@ -15,174 +16,177 @@ use tokio::{
 };
 
 use crate::{
-    data_dir::Trouble,
-    disks::{Disk, Disks, Verdict},
+    data_dir::ProbeError,
+    disks::{Volume, VolumeSet, HealthAction},
     engine::{ChunkEngine as _, EngineError},
-    node::Node,
-    scrub::{Scrub, catch_up},
+    node::StorageNode,
+    scrub::{Scrubber, catch_up},
 };
 
-/// Time between two probes of a healthy disk.
-const EVERY: Duration = Duration::from_secs(5);
-/// Time between two probes that write.
-const WRITE_EVERY: Duration = Duration::from_secs(30);
-/// Time between two probes of a disk that is not healthy.
-const SOON: Duration = Duration::from_secs(1);
-/// A probe that has not returned after this time counts as failed, but is still waited for.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Probe interval of a healthy volume.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of probes that include a write test.
+const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Probe interval of an unhealthy volume.
+const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A probe that takes longer counts as failed, but is not abandoned.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Ids listed at once, of all disks together.
+/// Number of ids per listing, across all volumes.
 const IDS: usize = 4096;
 
-/// Starts to monitor the disks, until the node stops. `uuid` is that of the node.
-pub fn start(node: &Arc<Node>, uuid: Uuid) {
-    for scrub in &node.scrubs {
-        node.spawn_until_stop(work(node.clone(), scrub.clone(), uuid));
+/// Spawns a monitor for each volume. `uuid` is the uuid of the node.
+pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
+    for scrubber in &node.scrubbers {
+        node.spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
     }
-    // A disk may have been repaired while the node was stopped.
-    clean_up(node, None);
+    // A volume may have recovered while the node was stopped.
+    start_dedup(node, None);
 }
 
-type Probing = JoinHandle<Result<(), Trouble>>;
+type ProbeHandle = JoinHandle<Result<(), ProbeError>>;
 
-async fn work(node: Arc<Node>, scrub: Arc<Scrub>, uuid: Uuid) {
-    let disk = scrub.disk().clone();
-    let mut under_way: Option<Probing> = None;
-    let mut pause = EVERY;
+async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
+    let volume = scrubber.volume().clone();
+    let mut in_flight: Option<ProbeHandle> = None;
+    let mut pause = PROBE_INTERVAL;
     let mut since_written = Duration::ZERO;
     loop {
-        let troubled = tokio::select! {
-            () = sleep(pause) => pause == SOON,
-            () = disk.troubled(), if pause == EVERY => true,
+        let is_suspect = tokio::select! {
+            () = sleep(pause) => pause == UNHEALTHY_PROBE_INTERVAL,
+            () = volume.wait_for_io_error(), if pause == PROBE_INTERVAL => true,
         };
         since_written += pause;
-        let write = troubled || since_written >= WRITE_EVERY;
+        let write = is_suspect || since_written >= WRITE_PROBE_INTERVAL;
         if write {
             since_written = Duration::ZERO;
         }
-        let probing = under_way
+        let probing = in_flight
             .take()
-            .unwrap_or_else(|| probe(&disk, uuid, write));
-        let probed = finish(probing, &mut under_way).await;
-        let is_well = matches!(probed, Ok(()) | Err(Trouble::Full | Trouble::Unknown));
-        pause = if is_well && disk.failure().is_none() {
-            EVERY
+            .unwrap_or_else(|| probe(&volume, uuid, write));
+        let probed = await_probe(probing, &mut in_flight).await;
+        let is_healthy = matches!(probed, Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive));
+        pause = if is_healthy && volume.offline_reason().is_none() {
+            PROBE_INTERVAL
         } else {
-            SOON
+            UNHEALTHY_PROBE_INTERVAL
         };
-        match disk.judge(probed) {
-            Some(Verdict::TakeOut(reason)) => take_out(&node, &disk, &reason),
-            Some(Verdict::BringBack) => bring_back(&node, &scrub, uuid).await,
+        match volume.evaluate_probe(probed) {
+            Some(HealthAction::TakeOffline(reason)) => take_offline(&node, &volume, &reason),
+            Some(HealthAction::BringOnline) => bring_online(&node, &scrubber, uuid).await,
             None => {}
         }
-        if disk.was_reduced() {
-            tracing::warn!(disk = %disk.path().display(), "directories of chunks were removed: listing what is left");
-            node.changes.want_inventory();
-            report_missing(&node, node.changes.latest());
+        if volume.take_dirs_removed() {
+            tracing::warn!(disk = %volume.path().display(), "chunk directories were removed; requesting a full chunk report");
+            node.changes.request_full_report();
+            report_missing(&node, node.changes.recent_chunks());
         }
     }
 }
 
-fn probe(disk: &Arc<Disk>, uuid: Uuid, write: bool) -> Probing {
-    let disk = disk.clone();
-    dfs_proto::machine::spawn_blocking(move || disk.probe(uuid, write))
+fn probe(volume: &Arc<Volume>, uuid: Uuid, write: bool) -> ProbeHandle {
+    let volume = volume.clone();
+    dfs_proto::sim_hooks::spawn_blocking(move || volume.probe(uuid, write))
 }
 
-/// The result of a probe. If there is none in time, the probe is kept: a second one would hang as well.
-async fn finish(mut probing: Probing, under_way: &mut Option<Probing>) -> Result<(), Trouble> {
-    match timeout(PATIENCE, &mut probing).await {
+/// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
+/// too.
+async fn await_probe(mut probing: ProbeHandle, in_flight: &mut Option<ProbeHandle>) -> Result<(), ProbeError> {
+    match timeout(PROBE_TIMEOUT, &mut probing).await {
         Ok(Ok(probed)) => probed,
-        Ok(Err(error)) => Err(Trouble::Error(error.to_string())),
+        Ok(Err(error)) => Err(ProbeError::Transient(error.to_string())),
         Err(_) => {
-            *under_way = Some(probing);
-            Err(Trouble::Gone(format!(
-                "it has not answered for {} s",
-                PATIENCE.as_secs()
+            *in_flight = Some(probing);
+            Err(ProbeError::Permanent(format!(
+                "it has not responded for {} s",
+                PROBE_TIMEOUT.as_secs()
             )))
         }
     }
 }
 
-fn take_out(node: &Arc<Node>, disk: &Disk, reason: &str) {
-    disk.take_out(reason);
-    let path = disk.path().display().to_string();
+fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
+    volume.take_offline(reason);
+    let path = volume.path().display().to_string();
     tracing::error!(
         disk = path,
         reason,
-        chunks = disk.lost(),
-        "a disk has failed and was taken out; its chunks are reported as lost"
+        chunks = volume.lost_chunks(),
+        "a disk has failed and was taken offline; its chunks are reported as lost"
     );
-    if !node.disks.any_works() {
+    if !node.volumes.any_online() {
         tracing::error!(
-            "every disk of this node has failed: it serves nothing until one works again"
+            "every disk of this node has failed; it cannot serve requests until one recovers"
         );
     }
-    let what = DiskEvent::Failed {
+    let what = DiskEventKind::Failed {
         reason: reason.to_owned(),
-        copies: disk.lost(),
+        replicas: volume.lost_chunks(),
     };
-    node.changes.notice(DiskNotice {
-        id: disk.id(),
+    node.changes.record_event(DiskEvent {
+        id: volume.id(),
         path,
-        what,
+        kind: what,
     });
-    node.changes.want_inventory();
-    report_missing(node, node.changes.latest());
+    node.changes.request_full_report();
+    report_missing(node, node.changes.recent_chunks());
 }
 
-/// Reports by name, in the background, which of these chunks are not here. Metadata compares an inventory with its
-/// record, which lacks the chunks of files that are still being written.
-pub fn report_missing(node: &Arc<Node>, ids: Vec<ChunkId>) {
+/// Checks `ids` in the background and reports the missing chunks. A full chunk report cannot reveal
+/// lost chunks of uncommitted files, because the leader has no replica list to compare it with.
+pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
     if ids.is_empty() {
         return;
     }
     let worker = node.clone();
     node.spawn_until_stop(async move {
-        let disks = worker.disks.clone();
+        let volumes = worker.volumes.clone();
         let changes = worker.changes.clone();
-        let look = move || {
+        let check = move || {
             let is_missing =
-                |id: &ChunkId| matches!(disks.holder(*id), Ok(None) | Err(EngineError::NoDisk));
-            // Reported one by one, so that the report of a copy that is stored meanwhile comes later.
+                |id: &ChunkId| matches!(volumes.locate(*id), Ok(None) | Err(EngineError::AllVolumesOffline));
+            // Report each chunk right after its check, so that the report of a concurrent write
+            // comes later.
             ids.into_iter()
                 .filter(is_missing)
-                .for_each(|id| changes.removed(id));
+                .for_each(|id| changes.record_removed(id));
         };
-        match worker.pool.run(look).await {
+        match worker.pool.run(check).await {
             Ok(()) => worker.changes.wake(),
-            Err(error) => tracing::debug!(%error, "missing chunks are left to the inventory"),
+            Err(error) => tracing::debug!(%error, "cannot check for missing chunks; the full chunk report will reveal them"),
         }
     });
 }
 
-async fn bring_back(node: &Arc<Node>, scrub: &Arc<Scrub>, uuid: Uuid) {
-    let disk = scrub.disk().clone();
-    let path = disk.path().display().to_string();
+async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: Uuid) {
+    let volume = scrubber.volume().clone();
+    let path = volume.path().display().to_string();
     let name = node.name.clone();
     let membership = node.membership.get().copied();
     let back = {
-        let scrub = scrub.clone();
-        dfs_proto::machine::spawn_blocking(move || {
-            scrub.disk().bring_back(uuid, &name, membership)?;
-            scrub.reload();
+        let scrubber = scrubber.clone();
+        dfs_proto::sim_hooks::spawn_blocking(move || {
+            scrubber.volume().bring_online(uuid, &name, membership)?;
+            scrubber.reload();
             Ok::<(), String>(())
         })
     };
     let error = match back.await {
         Ok(Ok(())) => {
-            tracing::warn!(disk = path, "a disk works again; its chunks count again");
-            catch_up(&node.scrubs);
-            // At this notice, metadata forgets which copies the node has lost. So none that may be back is named after
-            // it, and those that are still missing are named again.
-            node.changes.drop_unsent_losses();
-            node.changes.notice(DiskNotice {
-                id: disk.id(),
+            tracing::warn!(disk = path, "a disk is back online; its chunks are available again");
+            catch_up(&node.scrubbers);
+            // This event makes the leader forget which replicas the node has lost. Drop stale loss
+            // reports, so that none follows the event, and report the chunks that are still missing
+            // again.
+            node.changes.discard_unsent_losses();
+            node.changes.record_event(DiskEvent {
+                id: volume.id(),
                 path,
-                what: DiskEvent::Returned,
+                kind: DiskEventKind::Returned,
             });
-            node.changes.want_inventory();
-            report_missing(node, node.changes.latest_lost());
-            clean_up(node, Some(disk.id()));
+            node.changes.request_full_report();
+            report_missing(node, node.changes.recently_lost());
+            start_dedup(node, Some(volume.id()));
             return;
         }
         Ok(Err(error)) => error,
@@ -191,38 +195,40 @@ async fn bring_back(node: &Arc<Node>, scrub: &Arc<Scrub>, uuid: Uuid) {
     tracing::warn!(
         disk = path,
         error,
-        "a disk that seemed to work again cannot be used"
+        "cannot bring a disk back online"
     );
-    disk.stays_out();
+    volume.record_failed_recovery();
 }
 
-/// Starts to delete the copies that are on this node twice. In the background, because it may take hours and the disks
-/// must be monitored meanwhile.
-fn clean_up(node: &Arc<Node>, returned: Option<Uuid>) {
-    if node.disks.iter().nth(1).is_some() {
-        node.spawn_until_stop(drop_doubles(node.clone(), returned));
+/// Starts deleting duplicate replicas. Runs in the background, because it can take hours and
+/// monitoring must continue.
+fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
+    if node.volumes.iter().nth(1).is_some() {
+        node.spawn_until_stop(delete_duplicates(node.clone(), returned));
     }
 }
 
-/// Deletes all copies but one of each chunk that is on several disks of this node: while a disk was away, its chunks
-/// were copied to others. They would count once but take space twice. The copy that stays is verified first. It is not
-/// on the disk that was away: that one is `returned`, or if this is unknown, the disk with the older copy.
-async fn drop_doubles(node: Arc<Node>, returned: Option<Uuid>) {
-    let _alone = node.disks.doubles.lock().await;
+/// Deletes all but one replica of each chunk that is on several local volumes.
+///
+/// Duplicates arise when repair recreates the chunks of an offline volume on the same node. The
+/// replica to keep is verified first. It is the one that is not on the `returned` volume or, if
+/// that is unknown, the newest one.
+async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
+    let _guard = node.volumes.dedup_lock.lock().await;
     let mut cursor = None;
     let mut dropped = 0_u64;
     let mut last = false;
     while !last {
-        let disks = node.disks.clone();
+        let volumes = node.volumes.clone();
         let after = cursor;
-        let ids = match node.pool.run(move || disks.ids(after, IDS)).await {
+        let ids = match node.pool.run(move || volumes.ids(after, IDS)).await {
             Ok(Ok((ids, is_last))) => {
                 last = is_last;
                 ids
             }
             // The remaining duplicates stay until the next start.
-            Ok(Err(error)) => return tracing::warn!(%error, "copies that are there twice stay"),
-            Err(error) => return tracing::debug!(%error, "copies that are there twice stay"),
+            Ok(Err(error)) => return tracing::warn!(%error, "cannot list chunks to delete duplicate replicas"),
+            Err(error) => return tracing::debug!(%error, "cannot list chunks to delete duplicate replicas"),
         };
         cursor = ids.last().copied();
         for id in ids
@@ -230,43 +236,43 @@ async fn drop_doubles(node: Arc<Node>, returned: Option<Uuid>) {
             .filter(|same| same.len() > 1)
             .map(|same| same[0])
         {
-            let disks = node.disks.clone();
+            let volumes = node.volumes.clone();
             match node
                 .pool
-                .run(move || drop_double(&disks, returned, id))
+                .run(move || delete_duplicate(&volumes, returned, id))
                 .await
             {
                 Ok(Ok(true)) => dropped += 1,
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(chunk = %id, %error, "a copy that is there twice stays")
+                    tracing::warn!(chunk = %id, %error, "cannot delete a duplicate replica")
                 }
                 Err(error) => {
-                    tracing::debug!(chunk = %id, %error, "a copy that is there twice stays")
+                    tracing::debug!(chunk = %id, %error, "cannot delete a duplicate replica")
                 }
             }
         }
     }
     if dropped > 0 {
-        tracing::info!(chunks = dropped, "duplicate copies were deleted");
+        tracing::info!(chunks = dropped, "deleted duplicate replicas");
     }
 }
 
-fn drop_double(disks: &Disks, returned: Option<Uuid>, id: ChunkId) -> Result<bool, EngineError> {
-    let mut holders = Vec::new();
-    for disk in disks.iter().filter(|disk| disk.failure().is_none()) {
-        if disk.with(|engine| engine.contains(id))? {
-            holders.push(disk);
+fn delete_duplicate(volumes: &VolumeSet, returned: Option<Uuid>, id: ChunkId) -> Result<bool, EngineError> {
+    let mut replicas = Vec::new();
+    for volume in volumes.iter().filter(|volume| volume.offline_reason().is_none()) {
+        if volume.with_engine(|engine| engine.contains(id))? {
+            replicas.push(volume);
         }
     }
-    let stored = |disk: &Disk| disk.with(|engine| engine.stored_ns(id)).ok().flatten();
-    holders.sort_by_cached_key(|disk| (Some(disk.id()) == returned, Reverse(stored(disk))));
-    let Some((stays, others @ [_, ..])) = holders.split_first() else {
+    let stored = |volume: &Volume| volume.with_engine(|engine| engine.stored_ns(id)).ok().flatten();
+    replicas.sort_by_cached_key(|volume| (Some(volume.id()) == returned, Reverse(stored(volume))));
+    let Some((kept, others @ [_, ..])) = replicas.split_first() else {
         return Ok(false);
     };
-    stays.with(|engine| engine.verify(id))?;
+    kept.with_engine(|engine| engine.verify(id))?;
     for other in others {
-        other.with(|engine| engine.delete(id))?;
+        other.with_engine(|engine| engine.delete(id))?;
     }
     Ok(true)
 }

@@ -1,13 +1,14 @@
-//! Takes care of the quarantines: moves copies back that are needed and have become whole, and removes copies that are
-//! older than necessary, and the oldest ones if there are too many.
+//! Quarantine maintenance: restores replicas that have become readable, and enforces the retention
+//! and size limits.
 //!
-//! A copy that could not be read for half a minute is set aside, even the last one of its chunk. The cause may pass
-//! later: a cable is exchanged, a controller restarts. So copies are read again as long as no live node has the chunk.
+//! A replica that is unreadable for half a minute is quarantined even if it is the last one. The
+//! cause may be transient (a cable, a controller reset), so quarantined replicas are verified again
+//! as long as no live node has the chunk.
 //!
-//! A bad copy may be the best one left of a chunk: three copies that are bad in different places can be combined into a
-//! good one by hand. So before a copy is removed, metadata is asked which nodes have the chunk, and these are asked to
-//! read it in full. The bad copy is removed only if nothing references the chunk any more, or if a good copy was just
-//! read. Otherwise it stays, whatever the limits say.
+//! A corrupt replica may be the best data left: three replicas that are corrupt in different places
+//! can be merged by hand. A quarantined replica is therefore deleted only if the chunk is
+//! unreferenced or another node has just verified an intact replica. Otherwise it is kept
+//! regardless of the limits.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,165 +18,166 @@ use std::{
 
 use dfs_common::{
     ChunkId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
     node::NodeState,
 };
 use dfs_proto::{
     convert::{self, NodeAddress, id_bytes},
-    status::{RpcError, within},
+    status::{RpcError, with_timeout},
     v1::{self, storage_service_client::StorageServiceClient},
 };
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    disks::Disk,
-    engine::{EngineError, Held, disk::DiskEngine, quarantine::SetAside},
+    disks::Volume,
+    engine::{EngineError, ChunkEntry, disk::FileEngine, quarantine::QuarantinedFile},
     meta_client::MetaClient,
-    node::Node,
+    node::StorageNode,
 };
 
-/// Time between two rounds. Copies are kept for days, so minutes do not matter.
-const EVERY: Duration = Duration::from_secs(600);
-/// Most copies that are handled in one round, because another copy is read for each of them.
+/// Interval between maintenance rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of replicas purged per round. Each requires a full read of another replica.
 const ROUND_MAX: usize = 128;
-/// Most copies that metadata is asked about at once.
-const ASKED_MAX: usize = 4096;
-/// How long copies are read again in vain in one round. A bad sector can hold up its disk for seconds.
-const VAIN_MAX: Duration = Duration::from_secs(10);
-/// After a read in vain that took long, a copy is left alone for this many times as long.
-const REST_FACTOR: u32 = 20;
-/// How long the read of a copy may take if its disk is well.
+/// Maximum number of chunks per location request.
+const LOCATE_MAX: usize = 4096;
+/// Time budget per round for failed re-reads. A bad sector can block its disk for seconds.
+const FAILED_READ_BUDGET: Duration = Duration::from_secs(10);
+/// After a slow failed read, the retry delay is this multiple of its duration.
+const BACKOFF_FACTOR: u32 = 20;
+/// Maximum expected time to read a replica from a healthy disk.
 const READ_USUAL: Duration = Duration::from_secs(1);
-/// How long to wait for an answer from metadata or another node.
-const ASK_FOR: Duration = Duration::from_secs(10);
+/// Timeout of requests to the leader and to other storage nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits of the quarantine.
+/// Retention limits of the quarantine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// How long copies are kept.
-    pub keep: Duration,
-    /// Most bytes that are kept on each disk.
+pub struct QuarantineLimits {
+    /// How long replicas are retained.
+    pub retention: Duration,
+    /// Maximum bytes per volume.
     pub bytes: u64,
 }
 
-/// Starts the worker; it ends with the node.
-pub fn start(node: &Arc<Node>, meta: &Arc<MetaClient>, limits: Limits) {
-    node.spawn_until_stop(work(node.clone(), meta.clone(), limits));
+/// Spawns the maintenance task, which runs until the node stops.
+pub fn start(node: &Arc<StorageNode>, meta: &Arc<MetaClient>, limits: QuarantineLimits) {
+    node.spawn_until_stop(run(node.clone(), meta.clone(), limits));
 }
 
-async fn work(node: Arc<Node>, meta: Arc<MetaClient>, limits: Limits) {
-    // Copies that had to stay when they were checked. The others are then tried first; otherwise many such copies could
-    // keep all others here.
-    let mut stay = HashSet::new();
+async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLimits) {
+    // Replicas that had to be retained when last checked. Later rounds skip them, so that they
+    // cannot starve the others.
+    let mut retained = HashSet::new();
     let mut tried = HashMap::new();
     loop {
-        for disk in node.disks.iter().filter(|disk| disk.failure().is_none()) {
-            if let Err(error) = reinstate(&node, &meta, disk, &mut tried).await {
-                tracing::info!(disk = %disk.path().display(), %error, "the quarantine is not searched now");
+        for volume in node.volumes.iter().filter(|volume| volume.offline_reason().is_none()) {
+            if let Err(error) = restore(&node, &meta, volume, &mut tried).await {
+                tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
             }
-            if let Err(error) = empty(&node, &meta, disk, limits, &mut stay).await {
-                tracing::info!(disk = %disk.path().display(), %error, "the quarantine is not emptied now");
+            if let Err(error) = purge(&node, &meta, volume, limits, &mut retained).await {
+                tracing::info!(disk = %volume.path().display(), %error, "cannot purge the quarantine");
             }
         }
         tokio::select! {
-            () = sleep(EVERY) => {}
+            () = sleep(ROUND_INTERVAL) => {}
             () = node.quarantined.notified() => {}
         }
     }
 }
 
-/// Lists the copies in quarantine on `disk`, oldest first.
-async fn list(node: &Node, disk: &Arc<Disk>) -> Result<Vec<SetAside>, RpcError> {
-    on_disk(node, disk, DiskEngine::quarantined).await
+/// Lists the quarantined replicas of a volume, oldest first.
+async fn list(node: &StorageNode, volume: &Arc<Volume>) -> Result<Vec<QuarantinedFile>, RpcError> {
+    with_engine(node, volume, FileEngine::quarantined).await
 }
 
-async fn on_disk<T: Send + 'static>(
-    node: &Node,
-    disk: &Arc<Disk>,
-    work: impl FnOnce(&DiskEngine) -> Result<T, EngineError> + Send + 'static,
+async fn with_engine<T: Send + 'static>(
+    node: &StorageNode,
+    volume: &Arc<Volume>,
+    run: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
 ) -> Result<T, RpcError> {
-    let disk = disk.clone();
-    let done = node.pool.run(move || disk.with(work)).await?;
+    let volume = volume.clone();
+    let done = node.pool.run(move || volume.with_engine(run)).await?;
     done.map_err(|error| RpcError::new(error.code(), error.to_string()))
 }
 
-/// Reads the copies again whose chunk is on no live node, and moves those back that are whole. If the node dies before
-/// it has reported one, its next inventory does. `tried` says when copies were last read in vain, and how long that took.
-async fn reinstate(
-    node: &Node,
+/// Verifies the quarantined replicas of chunks that no live node has, and restores the intact ones.
+/// If the node crashes before reporting one, the next full chunk report includes it. `tried` holds
+/// the time and duration of each last failed read.
+async fn restore(
+    node: &StorageNode,
     meta: &MetaClient,
-    disk: &Arc<Disk>,
+    volume: &Arc<Volume>,
     tried: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
-    let mut orphans = Vec::new();
-    for kept in list(node, disk).await?.chunks(ASKED_MAX) {
-        let located = locate(meta, kept.iter().map(|copy| copy.id)).await?;
+    let mut candidates = Vec::new();
+    for kept in list(node, volume).await?.chunks(LOCATE_MAX) {
+        let located = locate(meta, kept.iter().map(|replica| replica.id)).await?;
         let lost = located
             .chunks
             .iter()
-            .filter(|chunk| located.holders(chunk).next().is_none());
+            .filter(|chunk| located.live_replicas(chunk).next().is_none());
         let lost = lost
             .map(|chunk| convert::chunk_id(&chunk.chunk_id))
             .collect::<Result<HashSet<_>, _>>()?;
-        orphans.extend(kept.iter().filter(|copy| lost.contains(&copy.id)).cloned());
+        candidates.extend(kept.iter().filter(|replica| lost.contains(&replica.id)).cloned());
     }
     let may_try = |(at, took): &(Instant, Duration)| {
-        *took < READ_USUAL || at.elapsed() >= *took * REST_FACTOR
+        *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR
     };
-    orphans.retain(|copy| tried.get(&copy.id).is_none_or(may_try));
-    orphans.sort_by_key(|copy| tried.get(&copy.id).copied());
-    let mut in_vain = Duration::ZERO;
-    for copy in orphans {
-        if in_vain >= VAIN_MAX {
+    candidates.retain(|replica| tried.get(&replica.id).is_none_or(may_try));
+    candidates.sort_by_key(|replica| tried.get(&replica.id).copied());
+    let mut wasted = Duration::ZERO;
+    for replica in candidates {
+        if wasted >= FAILED_READ_BUDGET {
             break;
         }
-        let id = copy.id;
+        let id = replica.id;
         let started = Instant::now();
-        let Some(facts) = on_disk(node, disk, move |engine| engine.reinstate(&copy)).await? else {
+        let Some(info) = with_engine(node, volume, move |engine| engine.restore(&replica)).await? else {
             let took = started.elapsed();
             tried.insert(id, (Instant::now(), took));
-            in_vain += took;
+            wasted += took;
             continue;
         };
-        crash::point(Point::CopyReinstated);
-        tracing::warn!(chunk = %id, "a copy in quarantine is whole now, and counts again");
+        failpoint::hit(Failpoint::ReplicaReinstated);
+        tracing::warn!(chunk = %id, "restored an intact replica from quarantine");
         tried.remove(&id);
-        node.changes.added(Held {
+        node.changes.record_added(ChunkEntry {
             id,
-            file_id: facts.file_id,
-            length: facts.length,
+            file_id: info.file_id,
+            length: info.length,
         });
         node.changes.wake();
     }
     Ok(())
 }
 
-async fn empty(
-    node: &Arc<Node>,
+async fn purge(
+    node: &Arc<StorageNode>,
     meta: &MetaClient,
-    disk: &Arc<Disk>,
-    limits: Limits,
-    stay: &mut HashSet<ChunkId>,
+    volume: &Arc<Volume>,
+    limits: QuarantineLimits,
+    retained: &mut HashSet<ChunkId>,
 ) -> Result<(), RpcError> {
     let excess = next_round(
-        superfluous(list(node, disk).await?, limits, SystemTime::now()),
-        stay,
+        over_limit(list(node, volume).await?, limits, SystemTime::now()),
+        retained,
     );
     if excess.is_empty() {
         return Ok(());
     }
-    let needed = needed(node, meta, excess.iter().map(|copy| copy.id).collect()).await?;
-    stay.extend(&needed);
-    let holder = disk.clone();
+    let needed = needed(node, meta, excess.iter().map(|replica| replica.id).collect()).await?;
+    retained.extend(&needed);
+    let holder = volume.clone();
     node.pool
         .run(move || {
-            for copy in excess.iter().filter(|copy| !needed.contains(&copy.id)) {
-                match holder.with(|engine| engine.remove_quarantined(copy)) {
+            for replica in excess.iter().filter(|replica| !needed.contains(&replica.id)) {
+                match holder.with_engine(|engine| engine.remove_quarantined(replica)) {
                     Ok(()) => {
-                        tracing::info!(chunk = %copy.id, "a bad copy has left the quarantine")
+                        tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
                     }
                     Err(error) => {
-                        tracing::warn!(chunk = %copy.id, %error, "a bad copy stays in quarantine")
+                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica")
                     }
                 }
             }
@@ -183,69 +185,69 @@ async fn empty(
         .await
 }
 
-/// Selects the oldest of `excess`, but not those that are known to have to stay. If there are no others, all of them
-/// are tried again.
-fn next_round(mut excess: Vec<SetAside>, stay: &mut HashSet<ChunkId>) -> Vec<SetAside> {
-    if excess.iter().all(|copy| stay.contains(&copy.id)) {
-        stay.retain(|id| excess.iter().all(|copy| copy.id != *id));
+/// Selects the oldest replicas of `excess` that are not in `retained`. Starts over once all of them
+/// are.
+fn next_round(mut excess: Vec<QuarantinedFile>, retained: &mut HashSet<ChunkId>) -> Vec<QuarantinedFile> {
+    if excess.iter().all(|replica| retained.contains(&replica.id)) {
+        retained.retain(|id| excess.iter().all(|replica| replica.id != *id));
     }
-    excess.retain(|copy| !stay.contains(&copy.id));
+    excess.retain(|replica| !retained.contains(&replica.id));
     excess.truncate(ROUND_MAX);
     excess
 }
 
-/// Returns the copies that are too old, and the oldest ones above the size limit. `kept` is sorted with the oldest
-/// first.
-fn superfluous(kept: Vec<SetAside>, limits: Limits, now: SystemTime) -> Vec<SetAside> {
-    let mut bytes: u64 = kept.iter().map(|copy| copy.bytes).sum();
+/// Returns the expired replicas and the oldest ones above the size limit. `kept` must be sorted
+/// oldest first.
+fn over_limit(kept: Vec<QuarantinedFile>, limits: QuarantineLimits, now: SystemTime) -> Vec<QuarantinedFile> {
+    let mut bytes: u64 = kept.iter().map(|replica| replica.bytes).sum();
     let mut excess = Vec::new();
-    for copy in kept {
+    for replica in kept {
         let is_old = now
-            .duration_since(copy.at)
-            .is_ok_and(|age| age >= limits.keep);
+            .duration_since(replica.at)
+            .is_ok_and(|age| age >= limits.retention);
         if is_old || bytes > limits.bytes {
-            bytes -= copy.bytes;
-            excess.push(copy);
+            bytes -= replica.bytes;
+            excess.push(replica);
         }
     }
     excess
 }
 
-/// The record of some chunks. Those that nothing references are not in it.
-struct Located {
+/// Replica locations of some chunks. Unreferenced chunks are omitted.
+struct ChunkLocations {
     chunks: Vec<v1::ChunkRef>,
-    /// The nodes that can be asked.
+    /// The live nodes, by id.
     live: HashMap<u32, NodeAddress>,
 }
 
-impl Located {
-    fn holders(&self, chunk: &v1::ChunkRef) -> impl Iterator<Item = &NodeAddress> {
+impl ChunkLocations {
+    fn live_replicas(&self, chunk: &v1::ChunkRef) -> impl Iterator<Item = &NodeAddress> {
         chunk.replicas.iter().filter_map(|id| self.live.get(id))
     }
 }
 
-/// Asks metadata which nodes have the chunks.
+/// Requests the replica locations of chunks from the leader.
 async fn locate(
     meta: &MetaClient,
     ids: impl Iterator<Item = ChunkId>,
-) -> Result<Located, RpcError> {
+) -> Result<ChunkLocations, RpcError> {
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
     };
-    let answer = meta
-        .call(ASK_FOR, |mut client| {
+    let response = meta
+        .call(REQUEST_TIMEOUT, |mut client| {
             let request = request.clone();
             async move { client.get_chunk_locations(request).await }
         })
         .await?;
-    let nodes = answer
+    let nodes = response
         .nodes
         .into_iter()
         .map(NodeAddress::try_from)
         .collect::<Result<Vec<_>, _>>()?;
     let is_live = |node: &NodeAddress| matches!(node.state, NodeState::Alive | NodeState::Draining);
-    Ok(Located {
-        chunks: answer.chunks,
+    Ok(ChunkLocations {
+        chunks: response.chunks,
         live: nodes
             .into_iter()
             .filter(is_live)
@@ -254,11 +256,11 @@ async fn locate(
     })
 }
 
-/// Returns the chunks that something references and of which no good copy is found. The record is no proof, because the
-/// other copies may be bad as well without anyone having noticed. So their nodes are asked to read them in full now,
-/// until one is good.
+/// Returns the referenced chunks that have no intact replica. The leader's replica list is not
+/// proof, because those replicas may have undetected corruption, so each is verified until an
+/// intact one is found.
 async fn needed(
-    node: &Node,
+    node: &StorageNode,
     meta: &MetaClient,
     ids: Vec<ChunkId>,
 ) -> Result<HashSet<ChunkId>, RpcError> {
@@ -267,15 +269,15 @@ async fn needed(
     let mut needed = HashSet::new();
     for chunk in &located.chunks {
         let mut good = false;
-        for holder in located.holders(chunk) {
+        for holder in located.live_replicas(chunk) {
             let chunk_id = chunk.chunk_id.clone();
             let cluster_id = id_bytes(cluster.as_bytes());
-            let ask = v1::VerifyChunkRequest {
+            let request = v1::VerifyChunkRequest {
                 chunk_id,
                 cluster_id,
                 node_id: holder.id.0,
             };
-            good = is_whole(node, &holder.address, ask, &chunk.sha256).await;
+            good = is_intact(node, &holder.address, request, &chunk.sha256).await;
             if good {
                 break;
             }
@@ -287,13 +289,13 @@ async fn needed(
     Ok(needed)
 }
 
-/// Asks a node to read its copy in full, and returns whether the copy is whole.
-async fn is_whole(node: &Node, address: &str, ask: v1::VerifyChunkRequest, sha256: &[u8]) -> bool {
+/// Requests a full verification from a node and returns whether its replica is intact.
+async fn is_intact(node: &StorageNode, address: &str, request: v1::VerifyChunkRequest, sha256: &[u8]) -> bool {
     let Ok(channel) = node.peers.get(address) else {
         return false;
     };
     let mut client = StorageServiceClient::new(channel);
-    within(ASK_FOR, client.verify_chunk(ask))
+    with_timeout(REQUEST_TIMEOUT, client.verify_chunk(request))
         .await
-        .is_ok_and(|copy| copy.sha256 == *sha256)
+        .is_ok_and(|replica| replica.sha256 == *sha256)
 }

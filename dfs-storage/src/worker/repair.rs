@@ -1,12 +1,13 @@
-//! Copies chunks to other nodes when metadata asks for it.
+//! Executes repair jobs: sends local replicas to other nodes on the leader's command.
 //!
-//! A job has a lease. If it is not done by the end of the lease, metadata gives it to another node, so it is dropped
-//! here. Few jobs run at once, because each of them reads and sends a whole chunk beside the work of clients. Urgent
-//! jobs (for chunks with one copy left) have a capacity of their own and never wait behind the others.
+//! A job is dropped when its lease expires, because the leader then reassigns it. Concurrency is
+//! limited to protect client I/O. Urgent jobs (chunks with one replica left) have their own
+//! capacity and never wait behind normal jobs.
 //!
-//! Metadata sets the number of streams with every heartbeat, and hands out more jobs than these can run at once, so
-//! that a stream never waits for the next heartbeat. Nor does a stream wait long for the disk of a target that has all
-//! bytes. Small chunks share a stream, because they spend their time on waiting for syncs, not on sending bytes.
+//! The leader sets the number of streams in every heartbeat response and assigns more jobs than can
+//! run at once, so that no stream is idle until the next heartbeat. A stream also moves on while a
+//! slow target syncs. Small chunks share a stream, because their time is dominated by syncs rather
+//! than transfer.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -22,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use dfs_common::{
     ChunkId, ErrorCode, NodeId,
-    crash::{self, Point},
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::{
     convert,
@@ -37,55 +38,57 @@ use tokio::{
 };
 
 use crate::{
-    buffers::Held,
-    engine::{ChunkFacts, EngineError, StoredChunk},
-    node::Node,
-    replicate::{self, StallRule},
+    buffers::BufferGuard,
+    engine::{ChunkInfo, EngineError, StoredChunk},
+    node::StorageNode,
+    replicate::{self, StallPolicy},
 };
 
-/// Most jobs, running and waiting, of both kinds together. Metadata gives a node at most 512 of each.
+/// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
+/// ones.
 const JOBS_MAX: usize = 2048;
-/// Parts of a stream. A chunk of 4 MiB takes all of them, one of up to 256 KiB takes one.
+/// Capacity of a stream, in parts. A 4 MiB chunk takes all of them; a chunk of up to 256 KiB takes
+/// one.
 const STREAM_PARTS: u32 = 16;
-/// Bytes for which a job takes one part.
+/// Bytes per part.
 const PART_BYTES: u32 = 256 << 10;
-/// Running jobs per stream: one sends, and the others wait for the disks of their targets, if that takes longer than
-/// [`SYNC_USUAL`].
+/// Running jobs per stream: one is sending, and the others wait for target syncs that take longer
+/// than [`SYNC_USUAL`].
 const JOBS_PER_STREAM: u32 = 3;
-/// How long a target may sync a chunk before the next one is sent meanwhile. If syncs never overlapped, repairs to slow
-/// disks would take as long as their syncs. On fast disks, overlapping gains nothing, and results arrive in larger
-/// bursts.
+/// How long a target may sync before the stream starts the next job. Without overlap, repair to
+/// slow disks would be limited by sync latency. On fast disks, overlap gains nothing and makes
+/// results burstier.
 const SYNC_USUAL: Duration = Duration::from_millis(30);
-/// Pieces read ahead of the network.
+/// Number of pieces of read-ahead.
 const READ_AHEAD: usize = 2;
-/// Number of streams of each kind until metadata sets it.
+/// Number of streams per priority until the leader sets it.
 const STREAMS_DEFAULT: u32 = 4;
 
-/// The runner of repair jobs.
+/// Schedules and executes repair jobs.
 #[derive(Clone, Debug)]
-pub struct Repairs {
-    node: Arc<Node>,
-    /// Most streams of this node, whatever metadata says.
+pub struct RepairRunner {
+    node: Arc<StorageNode>,
+    /// Local upper bound on the number of streams.
     streams_max: u32,
-    queue: Arc<Mutex<Queue>>,
+    queue: Arc<Mutex<JobQueue>>,
 }
 
-/// Running and waiting jobs. Index 0: normal ones, 1: urgent ones.
+/// Running and queued jobs. The arrays are indexed by priority: 0 is normal, 1 is urgent.
 #[derive(Debug, Default)]
-struct Queue {
+struct JobQueue {
     known: HashSet<u64>,
-    waiting: [VecDeque<Job>; 2],
-    /// Stream parts of the jobs whose bytes are still being sent.
+    waiting: [VecDeque<RepairTask>; 2],
+    /// Stream parts used by jobs that are sending.
     sending: [u32; 2],
-    /// Stream parts of the jobs whose bytes have arrived, and which wait for the disk of their target.
-    storing: [u32; 2],
+    /// Stream parts used by jobs that are waiting for their target to sync.
+    syncing: [u32; 2],
     streams: u32,
 }
 
-impl Queue {
-    /// Adds a job, unless it is already known or does not fit. A waiting job that has become urgent moves to the urgent
-    /// ones.
-    fn push(&mut self, job: Job) {
+impl JobQueue {
+    /// Adds a job unless it is a duplicate or the queue is full. Promotes a queued job that has
+    /// become urgent.
+    fn push(&mut self, job: RepairTask) {
         if self.known.contains(&job.id) {
             let waits = self.waiting[0]
                 .iter()
@@ -100,31 +103,31 @@ impl Queue {
         }
     }
 
-    /// Removes the jobs that wait to be sent to `target`.
-    fn give_up(&mut self, target: NodeId) -> Vec<Job> {
-        let mut given_up = Vec::new();
+    /// Removes and returns the queued jobs for `target`.
+    fn cancel_target(&mut self, target: NodeId) -> Vec<RepairTask> {
+        let mut cancelled = Vec::new();
         for waiting in &mut self.waiting {
             let (gone, others): (Vec<_>, Vec<_>) =
                 waiting.drain(..).partition(|job| job.target == target);
             waiting.extend(others);
-            given_up.extend(gone);
+            cancelled.extend(gone);
         }
-        for job in &given_up {
+        for job in &cancelled {
             self.known.remove(&job.id);
         }
-        given_up
+        cancelled
     }
 
-    /// The next job that may start. A job that is larger than all streams together starts alone.
-    fn next(&mut self) -> Option<Job> {
-        let room = self.streams.max(1) * STREAM_PARTS;
-        let fits = |used: u32, job: &Job, room: u32| used == 0 || used + job.parts() <= room;
+    /// Returns the next job that may start. A job that exceeds the total capacity runs alone.
+    fn next(&mut self) -> Option<RepairTask> {
+        let capacity = self.streams.max(1) * STREAM_PARTS;
+        let fits = |used: u32, job: &RepairTask, capacity: u32| used == 0 || used + job.parts() <= capacity;
         let kind = [1, 0].into_iter().find(|kind| {
             let sending = self.sending[*kind];
-            let storing = self.storing[*kind];
+            let syncing = self.syncing[*kind];
             let job = self.waiting[*kind].front();
             job.is_some_and(|job| {
-                fits(sending, job, room) && fits(sending + storing, job, room * JOBS_PER_STREAM)
+                fits(sending, job, capacity) && fits(sending + syncing, job, capacity * JOBS_PER_STREAM)
             })
         })?;
         let job = self.waiting[kind].pop_front()?;
@@ -132,16 +135,16 @@ impl Queue {
         Some(job)
     }
 
-    /// Notes that the bytes of a job have arrived, and that its target takes long to make them durable.
-    fn overlap(&mut self, job: &Job) {
+    /// Frees the stream of a job whose target has all data but is slow to sync.
+    fn overlap(&mut self, job: &RepairTask) {
         let kind = usize::from(job.urgent);
         self.sending[kind] -= job.parts();
-        self.storing[kind] += job.parts();
+        self.syncing[kind] += job.parts();
     }
 
-    fn done(&mut self, job: &Job, is_storing: bool) {
-        let jobs = if is_storing {
-            &mut self.storing
+    fn done(&mut self, job: &RepairTask, is_syncing: bool) {
+        let jobs = if is_syncing {
+            &mut self.syncing
         } else {
             &mut self.sending
         };
@@ -150,9 +153,9 @@ impl Queue {
     }
 }
 
-/// A job whose fields were checked.
+/// A validated repair job.
 #[derive(Debug)]
-struct Job {
+struct RepairTask {
     id: u64,
     chunk: ChunkId,
     length: u32,
@@ -160,11 +163,11 @@ struct Job {
     target: NodeId,
     address: String,
     urgent: bool,
-    /// End of the lease.
-    until: Instant,
+    /// Lease expiry.
+    lease_end: Instant,
 }
 
-impl Job {
+impl RepairTask {
     fn parse(wire: &RepairJob) -> Result<Self, RpcError> {
         Ok(Self {
             id: wire.job_id,
@@ -174,7 +177,7 @@ impl Job {
             target: NodeId(wire.target),
             address: wire.target_address.clone(),
             urgent: wire.urgent,
-            until: Instant::now() + Duration::from_millis(wire.lease_ms),
+            lease_end: Instant::now() + Duration::from_millis(wire.lease_ms),
         })
     }
 
@@ -183,17 +186,17 @@ impl Job {
     }
 }
 
-/// A running job. However it ends, it makes room for the next one when it is dropped.
-struct Running {
-    repairs: Repairs,
-    job: Job,
-    is_storing: AtomicBool,
-    /// Bytes that the target has.
+/// A running job. Dropping it frees its capacity and starts the next job.
+struct RunningRepair {
+    repairs: RepairRunner,
+    job: RepairTask,
+    is_syncing: AtomicBool,
+    /// Bytes that the target has received.
     arrived: AtomicU32,
 }
 
-impl Running {
-    /// Records how many bytes the target has.
+impl RunningRepair {
+    /// Records how many bytes the target has received.
     fn arrived(&self, bytes: u32) {
         let before = self.arrived.swap(bytes, Ordering::Relaxed);
         let total = &self.repairs.node.counters.arrived_bytes;
@@ -203,34 +206,34 @@ impl Running {
         );
     }
 
-    /// Allows the next job to send while the target of this one waits for its disk.
+    /// Lets the next job send while the target of this one syncs.
     fn overlap(&self) {
-        self.is_storing.store(true, Ordering::Relaxed);
+        self.is_syncing.store(true, Ordering::Relaxed);
         self.repairs.queue().overlap(&self.job);
         self.repairs.start_more();
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningRepair {
     fn drop(&mut self) {
         self.arrived(0);
         self.repairs
             .queue()
-            .done(&self.job, self.is_storing.load(Ordering::Relaxed));
+            .done(&self.job, self.is_syncing.load(Ordering::Relaxed));
         if !self.repairs.node.stop.is_cancelled() {
             self.repairs.start_more();
         }
     }
 }
 
-impl Repairs {
-    /// A runner with at most `streams_max` streams for normal jobs, and as many for urgent ones.
+impl RepairRunner {
+    /// Creates a runner with at most `streams_max` streams each for normal and urgent jobs.
     #[must_use]
-    pub fn new(node: Arc<Node>, streams_max: u32) -> Self {
+    pub fn new(node: Arc<StorageNode>, streams_max: u32) -> Self {
         let streams_max = streams_max.max(1);
-        let queue = Queue {
+        let queue = JobQueue {
             streams: STREAMS_DEFAULT.min(streams_max),
-            ..Queue::default()
+            ..JobQueue::default()
         };
         Self {
             node,
@@ -239,22 +242,22 @@ impl Repairs {
         }
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, JobQueue> {
         self.queue.lock()
     }
 
-    /// Adds jobs, and sets the number of streams unless it is 0. Jobs that are already known, or do not fit, are
-    /// ignored.
+    /// Queues jobs, and sets the number of streams unless `streams` is 0. Ignores duplicates and
+    /// jobs that do not fit.
     pub fn submit(&self, jobs: &[RepairJob], streams: u32) {
         let mut queue = self.queue();
         if streams > 0 {
             queue.streams = streams.min(self.streams_max);
         }
         for wire in jobs {
-            match Job::parse(wire) {
+            match RepairTask::parse(wire) {
                 Ok(job) => queue.push(job),
                 Err(error) => {
-                    tracing::warn!(job = wire.job_id, %error, "metadata sent a malformed repair job")
+                    tracing::warn!(job = wire.job_id, %error, "ignoring a malformed repair job")
                 }
             }
         }
@@ -267,10 +270,10 @@ impl Repairs {
             let Some(job) = self.queue().next() else {
                 return;
             };
-            let running = Running {
+            let running = RunningRepair {
                 repairs: self.clone(),
                 job,
-                is_storing: AtomicBool::new(false),
+                is_syncing: AtomicBool::new(false),
                 arrived: AtomicU32::new(0),
             };
             self.node
@@ -278,32 +281,32 @@ impl Repairs {
         }
     }
 
-    async fn execute(&self, running: &Running) {
+    async fn execute(&self, running: &RunningRepair) {
         let job = &running.job;
-        let result = timeout_at(job.until, self.copy(running))
+        let result = timeout_at(job.lease_end, self.send_replica(running))
             .await
-            .unwrap_or_else(|_| Err(RpcError::new(ErrorCode::TimedOut, "the job's lease ended")));
+            .unwrap_or_else(|_| Err(RpcError::new(ErrorCode::TimedOut, "the repair lease expired")));
         if let Err(error) = &result {
-            tracing::info!(job = job.id, chunk = %job.chunk, target = %job.target, %error, "a repair failed");
+            tracing::info!(job = job.id, chunk = %job.chunk, target = %job.target, %error, "repair failed");
             if error.code == ErrorCode::Indeterminate {
-                self.node.changes.unreachable(job.target);
-                // Each of these jobs would occupy a stream while it tries to reach a host that is gone. Metadata finds
-                // other targets for them.
-                let given_up = self.queue().give_up(job.target);
-                given_up
+                self.node.changes.record_unreachable(job.target);
+                // Each queued job for this target would occupy a stream until its connection times
+                // out. The leader picks other targets for them.
+                let cancelled = self.queue().cancel_target(job.target);
+                cancelled
                     .iter()
                     .for_each(|job| self.report(job, Some(error)));
             }
         } else {
-            crash::point(Point::RepairCopied);
+            failpoint::hit(Failpoint::RepairCopied);
         }
-        // Bytes that are reported as an outcome must not be reported as being on their way too.
+        // Bytes of a finished job must not also be reported as in flight.
         running.arrived(0);
         self.report(job, result.as_ref().err());
     }
 
-    fn report(&self, job: &Job, error: Option<&RpcError>) {
-        self.node.outbox.repaired(RepairOutcome {
+    fn report(&self, job: &RepairTask, error: Option<&RpcError>) {
+        self.node.outbox.report_repair(RepairOutcome {
             job_id: job.id,
             chunk_id: convert::id_bytes(job.chunk.as_bytes()),
             target: job.target.0,
@@ -312,40 +315,40 @@ impl Repairs {
         });
     }
 
-    async fn copy(&self, running: &Running) -> Result<(), RpcError> {
+    async fn send_replica(&self, running: &RunningRepair) -> Result<(), RpcError> {
         let job = &running.job;
         let member = self.node.member()?;
         let id = job.chunk;
         let chunk = self
             .node
-            .on_disk(move |engine| engine.open(id))
+            .with_engine(move |engine| engine.open(id))
             .await
-            .inspect_err(|error| self.node.note_bad_copy(id, error))?;
-        let facts = chunk.facts().clone();
-        if facts.sha256 != job.sha256 {
+            .inspect_err(|error| self.node.on_read_error(id, error))?;
+        let info = chunk.info().clone();
+        if info.sha256 != job.sha256 {
             let error = RpcError::new(
                 ErrorCode::Corrupt,
-                format!("the copy of chunk {id} here has another SHA-256"),
+                format!("the local replica of chunk {id} has a different SHA-256"),
             );
-            self.node.note_bad_copy(id, &error);
+            self.node.on_read_error(id, &error);
             return Err(error);
         }
-        let _mark = self.node.stream_mark();
+        let _guard = self.node.stream_guard();
         let channel = self.node.peers.get(&job.address)?;
         let (queue, batches) = mpsc::channel(READ_AHEAD);
-        let header = header(&facts, member.cluster.as_bytes(), job.target);
-        let rule = StallRule {
-            patience: self.node.limits.stall,
+        let header = header(&info, member.cluster.as_bytes(), job.target);
+        let policy = StallPolicy {
+            timeout: self.node.limits.stall,
             contended: None,
         };
         let read = async {
             let read = self.read(chunk, &queue).await;
-            // If reading failed, this ends the copy, and the target knows that bytes are missing.
+            // If the read failed, closing the queue aborts the transfer.
             drop(queue);
             read
         };
         let complete = Notify::new();
-        let send = replicate::send(channel, header, batches, rule, |bytes| {
+        let send = replicate::send(channel, header, batches, policy, |bytes| {
             running.arrived(bytes);
             if bytes >= job.length {
                 complete.notify_one();
@@ -365,42 +368,42 @@ impl Repairs {
         sent
     }
 
-    /// Reads the chunk piece by piece and checks every block, so that a bad copy is never spread and is known to be
-    /// ours.
+    /// Reads the chunk and verifies every block, so that corruption is never propagated and is
+    /// attributed to this node.
     async fn read(
         &self,
         chunk: Arc<dyn StoredChunk>,
         queue: &mpsc::Sender<Vec<Bytes>>,
     ) -> Result<(), RpcError> {
-        let length = chunk.facts().length;
+        let length = chunk.info().length;
         let mut offset = 0;
         let stream = Arc::new(());
         while offset < length {
             let part = (length - offset).min(MESSAGE_BYTES as u32);
-            let mut buffer = self.node.buffers.take(
+            let mut buffer = self.node.buffers.acquire(
                 part as usize,
-                Held {
-                    grant: None,
+                BufferGuard {
+                    permit: None,
                     stream: stream.clone(),
                 },
             );
             let source = chunk.clone();
-            let filled = self.node.on_disk(move |_| {
+            let filled = self.node.with_engine(move |_| {
                 source.read_at(buffer.as_mut_slice(), offset)?;
-                let facts = source.facts();
-                facts
-                    .check_blocks(offset, buffer.as_ref())
+                let info = source.info();
+                info
+                    .verify_blocks(offset, buffer.as_ref())
                     .map_err(|mismatch| EngineError::Corrupt {
-                        id: facts.id,
+                        id: info.id,
                         reason: mismatch.to_string(),
                     })?;
                 Ok(buffer)
             });
             let buffer = filled
                 .await
-                .inspect_err(|error| self.node.note_bad_copy(chunk.facts().id, error))?;
+                .inspect_err(|error| self.node.on_read_error(chunk.info().id, error))?;
             if queue.send(vec![buffer.freeze()]).await.is_err() {
-                return Ok(()); // the target has refused the copy, and its answer says why
+                return Ok(()); // the target rejected the replica; its response says why
             }
             self.node
                 .counters
@@ -416,14 +419,14 @@ impl Repairs {
     }
 }
 
-fn header(facts: &ChunkFacts, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
+fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
     PutChunkHeader {
         cluster_id: convert::id_bytes(cluster_id),
-        chunk_id: convert::id_bytes(facts.id.as_bytes()),
-        file_id: convert::id_bytes(facts.file_id.as_bytes()),
-        length: facts.length,
-        sha256: convert::id_bytes(&facts.sha256),
-        block_crc32c: facts.block_crcs.clone(),
+        chunk_id: convert::id_bytes(info.id.as_bytes()),
+        file_id: convert::id_bytes(info.file_id.as_bytes()),
+        length: info.length,
+        sha256: convert::id_bytes(&info.sha256),
+        block_crc32c: info.block_crcs.clone(),
         forward: vec![],
         write_quorum: 1,
         capability: Bytes::new(),
@@ -435,8 +438,8 @@ fn header(facts: &ChunkFacts, cluster_id: &[u8], target: NodeId) -> PutChunkHead
 mod tests {
     use super::*;
 
-    fn job(id: u64, length: u32, urgent: bool) -> Job {
-        Job {
+    fn job(id: u64, length: u32, urgent: bool) -> RepairTask {
+        RepairTask {
             id,
             chunk: ChunkId([0; 32]),
             length,
@@ -444,19 +447,19 @@ mod tests {
             target: NodeId(1),
             address: String::new(),
             urgent,
-            until: Instant::now(),
+            lease_end: Instant::now(),
         }
     }
 
-    fn start_all(queue: &mut Queue) -> Vec<Job> {
+    fn start_all(queue: &mut JobQueue) -> Vec<RepairTask> {
         std::iter::from_fn(|| queue.next()).collect()
     }
 
     #[test]
-    fn small_chunks_share_a_stream_and_urgent_ones_have_their_own() {
-        let mut queue = Queue {
+    fn small_chunks_share_a_stream_and_urgent_jobs_have_their_own() {
+        let mut queue = JobQueue {
             streams: 2,
-            ..Queue::default()
+            ..JobQueue::default()
         };
         (0..3).for_each(|id| queue.push(job(id, 4 << 20, false)));
         queue.push(job(0, 4 << 20, false));
@@ -469,25 +472,25 @@ mod tests {
         (100..200).for_each(|id| queue.push(job(id, 4096, false)));
         assert!(
             queue.next().is_none(),
-            "the third large one is next, and does not fit"
+            "the third large job is next and does not fit"
         );
         queue.done(&running.remove(1), false);
         queue.done(&running.remove(1), false);
         assert_eq!(
             start_all(&mut queue).len(),
             1 + 16,
-            "a large one and a stream of small ones"
+            "one large job and a stream of small ones"
         );
     }
 
     #[test]
-    fn what_becomes_urgent_overtakes_and_what_goes_to_a_lost_node_is_given_up() {
-        let mut queue = Queue {
+    fn urgent_job_is_promoted_and_jobs_for_lost_target_are_cancelled() {
+        let mut queue = JobQueue {
             streams: 1,
-            ..Queue::default()
+            ..JobQueue::default()
         };
         (0..4).for_each(|id| {
-            queue.push(Job {
+            queue.push(RepairTask {
                 target: NodeId(id as u32 % 2),
                 ..job(id, 4 << 20, false)
             })
@@ -495,8 +498,8 @@ mod tests {
         let running = start_all(&mut queue);
         assert_eq!(running.len(), 1);
         queue.push(job(0, 4 << 20, true));
-        assert!(queue.next().is_none(), "it is in work already");
-        queue.push(Job {
+        assert!(queue.next().is_none(), "the job is already running");
+        queue.push(RepairTask {
             target: NodeId(1),
             ..job(3, 4 << 20, true)
         });
@@ -506,7 +509,7 @@ mod tests {
         );
         assert_eq!(
             queue
-                .give_up(NodeId(1))
+                .cancel_target(NodeId(1))
                 .iter()
                 .map(|job| job.id)
                 .collect::<Vec<_>>(),
@@ -519,15 +522,15 @@ mod tests {
                 .map(|job| job.id)
                 .collect::<Vec<_>>(),
             [2, 1],
-            "it may come again"
+            "a cancelled job can be resubmitted"
         );
     }
 
     #[test]
-    fn the_next_is_sent_while_targets_wait_for_their_disks() {
-        let mut queue = Queue {
+    fn next_job_starts_while_target_syncs() {
+        let mut queue = JobQueue {
             streams: 2,
-            ..Queue::default()
+            ..JobQueue::default()
         };
         (0..12).for_each(|id| queue.push(job(id, 4 << 20, false)));
         let mut arrived = Vec::new();
@@ -540,7 +543,7 @@ mod tests {
         let sending = start_all(&mut queue);
         assert_eq!(sending.len(), 2);
         queue.overlap(&sending[0]);
-        assert!(queue.next().is_none(), "the disks are too far behind");
+        assert!(queue.next().is_none(), "too many jobs are waiting for syncs");
         queue.done(&arrived[0], true);
         assert_eq!(start_all(&mut queue).len(), 1);
         queue.done(&sending[1], false);
@@ -549,9 +552,9 @@ mod tests {
 
     #[test]
     fn the_number_of_streams_changes_while_jobs_run() {
-        let mut queue = Queue {
+        let mut queue = JobQueue {
             streams: 4,
-            ..Queue::default()
+            ..JobQueue::default()
         };
         (0..8).for_each(|id| queue.push(job(id, 4 << 20, false)));
         let mut running = start_all(&mut queue);
@@ -563,6 +566,6 @@ mod tests {
         assert_eq!(start_all(&mut queue).len(), 1);
         queue.streams = 3;
         assert_eq!(start_all(&mut queue).len(), 2);
-        assert_eq!(queue.known.len(), 4, "what is done is forgotten");
+        assert_eq!(queue.known.len(), 4, "finished jobs are removed");
     }
 }

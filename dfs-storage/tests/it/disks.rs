@@ -1,4 +1,4 @@
-//! A node with two data directories, one of which disappears and comes back.
+//! Volume failure and recovery on a node with two data directories.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use std::{
 
 use dfs_common::{
     ErrorCode,
-    disk::{ScrubState, ScrubVerb},
+    disk_report::{ScrubState, ScrubAction},
 };
 use dfs_proto::{
     convert::id_bytes,
@@ -20,26 +20,26 @@ use dfs_proto::{
 };
 use dfs_storage::{
     config::Config,
-    data_dir::DataDirError,
-    scrub::checkpoint::Checkpoint,
-    server::{Server, ServerError},
+    data_dir::VolumeDirError,
+    scrub::checkpoint::ScrubCheckpoint,
+    server::{StorageServer, ServerError},
 };
 
 use crate::{
-    fake_meta::{FakeMeta, State},
+    fake_meta::{FakeMeta, MetaState},
     harness::{TestNode, chunk_id, config, content, eventually, order},
 };
 
 const CHUNKS: u64 = 12;
 
-fn held(dir: &Path) -> BTreeSet<u64> {
+fn entry(dir: &Path) -> BTreeSet<u64> {
     (0..CHUNKS)
         .filter(|n| crate::harness::chunk_file(dir, chunk_id(*n)).exists())
         .collect()
 }
 
 /// Moves everything in `from` to `to`.
-fn carry(from: &Path, to: &Path) {
+fn move_contents(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("mkdir");
     for entry in fs::read_dir(from).expect("list") {
         let entry = entry.expect("entry");
@@ -47,41 +47,43 @@ fn carry(from: &Path, to: &Path) {
     }
 }
 
-/// A node with chunks on two disks, its configuration, and the disks.
+/// Starts a node with chunks on two volumes. Returns it with its configuration and the volume
+/// paths.
 async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
     let (meta, address) = FakeMeta::start().await;
     let dir = tempfile::tempdir().expect("tmp");
     let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
     let more = ["--data-dir", two.to_str().expect("UTF-8")];
     let config = config(&one, 1, &address.to_string(), &more);
-    let server = Server::start(&config).await.expect("starts");
+    let server = StorageServer::start(&config).await.expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
-        node.put_as_member(n, &content(70_000, n)).await;
+        node.put_local(n, &content(70_000, n)).await;
     }
     (node, config, [one, two])
 }
 
-fn failures(state: &State) -> Vec<v1::DiskFailure> {
+fn failures(state: &MetaState) -> Vec<v1::DiskFailure> {
     let notices = state
         .heartbeats
         .iter()
-        .flat_map(|beat| beat.notices.clone());
+        .flat_map(|heartbeat| heartbeat.disk_events.clone());
     notices
-        .filter_map(|notice| match notice.what {
-            Some(v1::disk_notice::What::Failed(failure)) => Some(failure),
+        .filter_map(|event| match event.kind {
+            Some(v1::disk_notice::Kind::Failed(failure)) => Some(failure),
             _ => None,
         })
         .collect()
 }
 
-fn has_returned(state: &State) -> bool {
-    let mut notices = state.heartbeats.iter().flat_map(|beat| &beat.notices);
-    notices.any(|notice| matches!(notice.what, Some(v1::disk_notice::What::Returned(_))))
+fn has_returned(state: &MetaState) -> bool {
+    let mut notices = state.heartbeats.iter().flat_map(|heartbeat| &heartbeat.disk_events);
+    notices.any(|event| matches!(event.kind, Some(v1::disk_notice::Kind::Recovered(_))))
 }
 
-/// A node that heartbeats often and has [`CHUNKS`] chunks on two disks. The third path is free.
+/// Starts a node with a short heartbeat interval and [`CHUNKS`] chunks on two volumes. The third
+/// path is unused.
 async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
     let (meta, address) = FakeMeta::start().await;
     meta.with(|state| state.heartbeat_ms = 50);
@@ -93,46 +95,46 @@ async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
         "--capacity",
         "100M",
     ];
-    let server = Server::start(&config(&one, 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
-        node.put_as_member(n, &content(1_000_000, n)).await;
+        node.put_local(n, &content(1_000_000, n)).await;
     }
     (meta, node, [one, two, away])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_emptied_goes_alone_and_comes_back_with_its_chunks() {
+async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     let (meta, node, [one, two, away]) = registered_with_two_disks().await;
-    let first = held(&one);
-    let second = held(&two);
+    let first = entry(&one);
+    let second = entry(&two);
     assert!(first.is_disjoint(&second) && first.len() + second.len() == CHUNKS as usize);
     assert_eq!(
         (first.len(), second.len()),
         (6, 6),
-        "the one with most room each time"
+        "each chunk goes to the volume with the most free space"
     );
-    carry(&two, &away);
-    eventually("it is taken out", || {
+    move_contents(&two, &away);
+    eventually("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
     let failure = meta.with(|state| failures(state)[0].clone());
     assert!(
-        failure.copies == 6 && failure.reason.contains("not there any more"),
+        failure.replicas == 6 && failure.reason.contains("no longer exists"),
         "{failure:?}"
     );
-    eventually("an inventory is asked for", || {
-        meta.with(|state| state.heartbeats.iter().any(|beat| beat.inventory_due))
+    eventually("a full chunk report is requested", || {
+        meta.with(|state| state.heartbeats.iter().any(|heartbeat| heartbeat.full_report_due))
     })
     .await;
     let page = node
         .server
         .node()
-        .on_disk(|engine| engine.list(None, 100))
+        .with_engine(|engine| engine.list(None, 100))
         .await
         .expect("lists");
     assert_eq!(page.chunks.len(), 6);
@@ -145,56 +147,56 @@ async fn a_disk_that_is_emptied_goes_alone_and_comes_back_with_its_chunks() {
             ),
         }
     }
-    // One of the lost chunks is copied to the remaining disk.
+    // One of the lost chunks is repaired onto the remaining volume.
     let copied = *second.first().expect("six");
-    node.put_as_member(copied, &content(1_000_000, copied))
+    node.put_local(copied, &content(1_000_000, copied))
         .await;
-    assert!(held(&one).contains(&copied));
-    carry(&away, &two);
-    eventually("it is back", || meta.with(|state| has_returned(state))).await;
+    assert!(entry(&one).contains(&copied));
+    move_contents(&away, &two);
+    eventually("the volume is back online", || meta.with(|state| has_returned(state))).await;
     for n in 0..CHUNKS {
         assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == content(1_000_000, n));
     }
-    eventually("what is there twice is dropped", || {
-        held(&one).is_disjoint(&held(&two))
+    eventually("the duplicate replica is deleted", || {
+        entry(&one).is_disjoint(&entry(&two))
     })
     .await;
-    assert_eq!(held(&one).len() + held(&two).len(), CHUNKS as usize);
-    eventually("it says so", || {
+    assert_eq!(entry(&one).len() + entry(&two).len(), CHUNKS as usize);
+    eventually("the heartbeat reports both volumes", || {
         let is_right =
-            |beat: &v1::HeartbeatRequest| beat.disks.len() == 2 && beat.chunk_count == CHUNKS;
+            |heartbeat: &v1::HeartbeatRequest| heartbeat.disks.len() == 2 && heartbeat.chunk_count == CHUNKS;
         meta.with(|state| state.heartbeats.last().is_some_and(is_right))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_writes_of_a_chunk_at_the_same_time_leave_one_copy() {
+async fn concurrent_writes_of_a_chunk_leave_one_replica() {
     let (_meta, node, [one, two, _]) = registered_with_two_disks().await;
     let id = chunk_id(CHUNKS);
     let data = content(4 << 20, 1);
     let (mut sender, body) = stream::body(8);
     let mut channel = node.channel();
     let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
-    let copy = tokio::spawn(async move { stream::call(&mut channel, request).await });
+    let replica = tokio::spawn(async move { stream::call(&mut channel, request).await });
     sender
         .send(Some(&node.header(id, &data, &[], 1)), data.slice(..3 << 20))
         .await
         .expect("open");
     let written = |disk: &Path| fs::read_dir(disk.join("tmp")).expect("list").count();
-    eventually("the first is being written", || {
+    eventually("the first write has started", || {
         written(&one) + written(&two) == 1
     })
     .await;
-    // The other disk has more room now.
+    // The other volume now has more free space.
     node.put(id, &data, &[], 1).await.expect("stored");
     sender
         .send::<v1::PutChunkHeader>(None, data.slice(3 << 20..))
         .await
         .expect("open");
     sender.end();
-    let mut answers = MessageReader::new(copy.await.expect("joins").expect("answers"));
-    while !stream::read_message::<v1::ReplicateChunkResponse>(&mut answers)
+    let mut responses = MessageReader::new(replica.await.expect("joins").expect("answers"));
+    while !stream::read_message::<v1::ReplicateChunkResponse>(&mut responses)
         .await
         .expect("fine")
         .expect("more")
@@ -207,41 +209,41 @@ async fn two_writes_of_a_chunk_at_the_same_time_leave_one_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_start_only_the_newer_copy_of_each_chunk_is_kept() {
+async fn startup_keeps_only_the_newer_duplicate() {
     let (node, config, [one, two]) = with_two_disks().await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    // As if the first disk had been repaired meanwhile, after all its chunks were copied to the second one.
-    let first = held(&one);
+    // Simulate a first volume that recovered after all its chunks were repaired onto the second.
+    let first = entry(&one);
     assert!(!first.is_empty());
     for n in &first {
-        let [copy, source] =
+        let [replica, source] =
             [&two, &one].map(|disk| crate::harness::chunk_file(disk, chunk_id(*n)));
-        fs::create_dir_all(copy.parent().expect("a directory")).expect("mkdir");
-        fs::copy(source, copy).expect("copied");
+        fs::create_dir_all(replica.parent().expect("a directory")).expect("mkdir");
+        fs::copy(source, replica).expect("copied");
     }
-    let server = Server::start(&config).await.expect("starts");
-    eventually("one copy of each is left", || held(&one).is_empty()).await;
-    assert_eq!(held(&two).len(), CHUNKS as usize);
+    let server = StorageServer::start(&config).await.expect("starts");
+    eventually("one replica of each chunk is left", || entry(&one).is_empty()).await;
+    assert_eq!(entry(&two).len(), CHUNKS as usize);
     server.stop().await;
     drop(dir);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_any_disk_that_works_answers_unavailable_and_has_no_chunks() {
+async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     let (meta, address) = FakeMeta::start().await;
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let one = dir.path().join("one");
     let away = dir.path().join("away");
-    let server = Server::start(&config(&one, 1, &address.to_string(), &[]))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
-    node.put_as_member(1, &content(5000, 1)).await;
-    carry(&one, &away);
-    eventually("it is taken out", || {
+    node.put_local(1, &content(5000, 1)).await;
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
@@ -252,7 +254,7 @@ async fn a_node_without_any_disk_that_works_answers_unavailable_and_has_no_chunk
     let put = node
         .put(chunk_id(2), &content(5000, 2), &[], 1)
         .await
-        .expect("an answer");
+        .expect("a response");
     assert!(
         put.stored.is_empty() && put.failed[0].code == ErrorCode::Unavailable as u32,
         "{put:?}"
@@ -260,96 +262,96 @@ async fn a_node_without_any_disk_that_works_answers_unavailable_and_has_no_chunk
     let page = node
         .server
         .node()
-        .on_disk(|engine| engine.list(None, 100))
+        .with_engine(|engine| engine.list(None, 100))
         .await
         .expect("lists");
     assert!(
         page.chunks.is_empty() && page.last,
-        "metadata is to know that nothing is left"
+        "the leader must learn that no chunk is left"
     );
-    eventually("it says that it can hold nothing", || {
+    eventually("the heartbeat reports zero capacity", || {
         meta.with(|state| {
             state
                 .heartbeats
                 .last()
-                .is_some_and(|beat| beat.capacity_bytes == 0 && beat.disks[0].failed)
+                .is_some_and(|heartbeat| heartbeat.capacity_bytes == 0 && heartbeat.disks[0].failed)
         })
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrub_that_is_paused_while_its_disk_is_away_stays_paused() {
+async fn scrub_paused_while_volume_is_offline_stays_paused() {
     let (meta, address) = FakeMeta::start().await;
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
     let one = dir.path().join("one");
     let away = dir.path().join("away");
-    let server = Server::start(&config(&one, 1, &address.to_string(), &[]))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
         .await
         .expect("starts");
-    let scrub = server.node().scrubs[0].clone();
+    let scrubber = server.node().scrubbers[0].clone();
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
-    eventually("its state is noted", || Checkpoint::load(&one).is_some()).await;
-    carry(&one, &away);
-    eventually("the disk is taken out", || {
+    eventually("the checkpoint is saved", || ScrubCheckpoint::load(&one).is_some()).await;
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
-    order(&scrub, ScrubVerb::Pause);
-    carry(&away, &one);
-    eventually("it is back", || meta.with(|state| has_returned(state))).await;
-    assert_eq!(scrub.report().state, ScrubState::Paused);
-    eventually("that is noted", || {
-        Checkpoint::load(&one).is_some_and(|noted| noted.paused)
+    order(&scrubber, ScrubAction::Pause);
+    move_contents(&away, &one);
+    eventually("the volume is back online", || meta.with(|state| has_returned(state))).await;
+    assert_eq!(scrubber.report().state, ScrubState::Paused);
+    eventually("the pause is persisted", || {
+        ScrubCheckpoint::load(&one).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_learns_after_a_restart_which_orders_it_has_missed() {
+async fn volume_catches_up_on_scrub_commands_after_restart() {
     let (meta, node, [one, two, away]) = registered_with_two_disks().await;
     let TestNode { server, dir, .. } = node;
-    eventually("the first state is noted", || {
+    eventually("the initial checkpoints are saved", || {
         [&one, &two]
             .iter()
-            .all(|disk| Checkpoint::load(disk).is_some())
+            .all(|disk| ScrubCheckpoint::load(disk).is_some())
     })
     .await;
-    carry(&one, &away);
-    eventually("the disk is taken out", || {
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
-    for (number, verb) in [(7, v1::ScrubVerb::Start), (8, v1::ScrubVerb::Pause)] {
-        let scrub = Some(v1::ScrubOrder {
-            number,
-            verb: verb.into(),
+    for (number, verb) in [(7, v1::ScrubAction::Start), (8, v1::ScrubAction::Pause)] {
+        let scrubber = Some(v1::ScrubCommand {
+            seq: number,
+            action: verb.into(),
         });
         meta.with(|state| {
-            state.answers.push_back(v1::HeartbeatResponse {
-                scrub,
+            state.responses.push_back(v1::HeartbeatResponse {
+                scrub: scrubber,
                 ..Default::default()
             })
         });
     }
-    let is_told = || {
+    let is_reported = || {
         meta.with(|state| {
             state
                 .heartbeats
                 .last()
-                .is_some_and(|beat| beat.scrub_order == 8)
+                .is_some_and(|heartbeat| heartbeat.applied_scrub_command == 8)
         })
     };
-    eventually("the orders are told", is_told).await;
-    let told = Checkpoint::load(&two).map(|noted| (noted.paused, noted.started, noted.ordered));
-    assert_eq!(told, Some((true, 7, 8)), "what is told is saved");
-    let noted = |disk| {
-        Checkpoint::load(disk).map(|noted| (noted.paused, noted.pass.is_some(), noted.ordered))
+    eventually("the commands are acknowledged", is_reported).await;
+    let reported = ScrubCheckpoint::load(&two).map(|checkpoint| (checkpoint.paused, checkpoint.last_start_command, checkpoint.last_command));
+    assert_eq!(reported, Some((true, 7, 8)), "acknowledged commands are persisted");
+    let checkpoint = |disk| {
+        ScrubCheckpoint::load(disk).map(|checkpoint| (checkpoint.paused, checkpoint.pass.is_some(), checkpoint.last_command))
     };
     server.stop().await;
-    carry(&away, &one);
+    move_contents(&away, &one);
     let third = dir.path().join("three");
     let more = [
         "--data-dir",
@@ -357,22 +359,22 @@ async fn a_disk_learns_after_a_restart_which_orders_it_has_missed() {
         "--data-dir",
         third.to_str().expect("UTF-8"),
     ];
-    let server = Server::start(&config(&one, 1, crate::harness::NOWHERE, &more))
+    let server = StorageServer::start(&config(&one, 1, crate::harness::NOWHERE, &more))
         .await
         .expect("starts");
-    eventually("it is noted on each disk", || {
-        noted(&one) == Some((true, true, 8)) && noted(&third) == Some((true, false, 8))
+    eventually("the commands are persisted on each volume", || {
+        checkpoint(&one) == Some((true, true, 8)) && checkpoint(&third) == Some((true, false, 8))
     })
     .await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_directory_that_can_be_used_it_does_not_start() {
+async fn startup_fails_without_a_usable_directory() {
     let dir = tempfile::tempdir().expect("tmp");
     let file = dir.path().join("file");
     fs::write(&file, b"no directory").expect("write");
-    let error = Server::start(&config(&file.join("x"), 1, crate::harness::NOWHERE, &[]))
+    let error = StorageServer::start(&config(&file.join("x"), 1, crate::harness::NOWHERE, &[]))
         .await
         .expect_err("refused");
     assert!(
@@ -382,7 +384,7 @@ async fn without_a_directory_that_can_be_used_it_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_good_copy_beside_a_bad_one_counts_again() {
+async fn intact_duplicate_is_reported_after_quarantine() {
     let (meta, address) = FakeMeta::start().await;
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
@@ -393,13 +395,13 @@ async fn a_good_copy_beside_a_bad_one_counts_again() {
         "--scrub-tranquility",
         "0",
     ];
-    let server = Server::start(&config(&one, 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
-    node.put_as_member(1, &content(70_000, 1)).await;
-    // As if a disk had come back after its chunks were copied to the other one.
+    node.put_local(1, &content(70_000, 1)).await;
+    // Simulate a volume that came back after its chunks were repaired onto the other one.
     let [here, there] = [&one, &two].map(|disk| crate::harness::chunk_file(disk, chunk_id(1)));
     let (from, to) = if here.exists() {
         (here, there)
@@ -411,27 +413,27 @@ async fn a_good_copy_beside_a_bad_one_counts_again() {
     let mut bytes = fs::read(&from).expect("read");
     bytes[1000] ^= 1;
     fs::write(&from, bytes).expect("spoilt");
-    let scrub = Some(v1::ScrubOrder {
-        number: 1,
-        verb: v1::ScrubVerb::Start.into(),
+    let scrubber = Some(v1::ScrubCommand {
+        seq: 1,
+        action: v1::ScrubAction::Start.into(),
     });
     meta.with(|state| {
-        state.answers.push_back(v1::HeartbeatResponse {
-            scrub,
+        state.responses.push_back(v1::HeartbeatResponse {
+            scrub: scrubber,
             ..Default::default()
         })
     });
-    eventually("the good one is told with the bad one, or after it", || {
+    eventually("the intact replica is reported with or after the corrupt one", || {
         let id = chunk_id(1).0;
         meta.with(|state| {
             let bad = state
                 .heartbeats
                 .iter()
-                .position(|beat| beat.quarantined.iter().any(|copy| copy.chunk_id == id[..]));
+                .position(|heartbeat| heartbeat.quarantined.iter().any(|replica| replica.chunk_id == id[..]));
             let good = state
                 .heartbeats
                 .iter()
-                .rposition(|beat| beat.added.iter().any(|held| held.chunk_id == id[..]));
+                .rposition(|heartbeat| heartbeat.added.iter().any(|entry| entry.chunk_id == id[..]));
             bad.is_some() && good >= bad
         })
     })
@@ -439,12 +441,12 @@ async fn a_good_copy_beside_a_bad_one_counts_again() {
     assert!(to.exists() && !from.exists());
 }
 
-/// A thread that hangs on a disk outlives its process, whose files then stay open.
+/// A thread blocked on a hung disk outlives its process and keeps its files open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_disk_that_hangs_can_be_started_again() {
+async fn node_with_hung_disk_can_restart() {
     let (node, config, [one, two]) = with_two_disks().await;
-    let [good, hangs] = [&one, &two].map(|dir| held(dir).pop_first().expect("a chunk"));
-    // Opening a pipe takes as long as nobody writes to it.
+    let [good, hangs] = [&one, &two].map(|dir| entry(dir).pop_first().expect("a chunk"));
+    // Opening a FIFO for reading blocks until a writer opens it.
     let pipe = crate::harness::chunk_file(&two, chunk_id(hangs));
     fs::remove_file(&pipe).expect("remove");
     assert!(
@@ -455,22 +457,23 @@ async fn a_node_with_a_disk_that_hangs_can_be_started_again() {
             .success()
     );
     let read = tokio::time::timeout(Duration::from_secs(1), node.get(chunk_id(hangs), 0, 0)).await;
-    let second = Server::start(&config).await;
+    let second = StorageServer::start(&config).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let again = Server::start(&config).await;
-    // Ends the call that hangs. Nothing may panic before that, because the test would wait for its thread.
+    let again = StorageServer::start(&config).await;
+    // Unblock the hung call. Nothing may panic before this, because the test would wait for its
+    // thread.
     let released = fs::OpenOptions::new()
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(&pipe);
     assert!(
         read.is_err() && released.is_ok(),
-        "it has hung all the time: {released:?}"
+        "the read stayed blocked: {released:?}"
     );
     let second = second.expect_err("the directories are in use");
     assert!(
-        matches!(second, ServerError::DataDir(DataDirError::Locked { .. })),
+        matches!(second, ServerError::DataDir(VolumeDirError::Locked { .. })),
         "{second}"
     );
     let node = TestNode {
@@ -482,7 +485,7 @@ async fn a_node_with_a_disk_that_hangs_can_be_started_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_latest_chunks_of_a_lost_disk_are_named_to_each_leader() {
+async fn recent_losses_are_reported_to_each_leader() {
     let (meta, _node, [one, two, away]) = registered_with_two_disks().await;
     let ids = |chunks: &BTreeSet<u64>| {
         chunks
@@ -490,41 +493,43 @@ async fn the_latest_chunks_of_a_lost_disk_are_named_to_each_leader() {
             .map(|n| id_bytes(chunk_id(*n).as_bytes()))
             .collect::<BTreeSet<_>>()
     };
-    let left = ids(&held(&one));
-    let lost = ids(&held(&two));
+    let left = ids(&entry(&one));
+    let lost = ids(&entry(&two));
     assert!(!left.is_empty() && !lost.is_empty());
-    let named = |state: &State| {
+    let named = |state: &MetaState| {
         state
             .heartbeats
             .iter()
-            .flat_map(|beat| beat.removed.clone())
+            .flat_map(|heartbeat| heartbeat.removed.clone())
             .collect::<BTreeSet<_>>()
     };
-    carry(&two, &away);
-    eventually("they are named", || meta.with(|state| named(state) == lost)).await;
+    move_contents(&two, &away);
+    eventually("the lost chunks are reported", || meta.with(|state| named(state) == lost)).await;
 
-    // The leader has taken the reports. The next one has not, and neither has the same one after a restart in its term.
+    // A new leader does not know these reports, nor does the same leader after a restart within its
+    // term.
     for (leader_term, leadership) in [(7, 1), (7, 2)] {
-        eventually("that is acknowledged", || {
+        eventually("the report is acknowledged", || {
             meta.with(|state| {
                 state
                     .heartbeats
                     .last()
-                    .is_some_and(|beat| beat.removed.is_empty())
+                    .is_some_and(|heartbeat| heartbeat.removed.is_empty())
             })
         })
         .await;
         meta.with(|state| {
             state.heartbeats.clear();
-            // For each heartbeat until the end: this leader must take a partial report before it gets the rest.
-            let answer = v1::HeartbeatResponse {
+            // Answer all remaining heartbeats as this leader, which must acknowledge a partial
+            // report to receive the rest.
+            let response = v1::HeartbeatResponse {
                 leader_term,
-                leadership,
+                leader_incarnation: leadership,
                 ..Default::default()
             };
-            state.answers = vec![answer; 1000].into();
+            state.responses = vec![response; 1000].into();
         });
-        eventually("they are named again", || {
+        eventually("the lost chunks are reported again", || {
             meta.with(|state| named(state) == lost)
         })
         .await;

@@ -1,20 +1,20 @@
-//! The engine on a real directory: leftovers of a crash, damage, paging, and a full disk.
+//! The engine on a real directory: crash recovery, corruption, paging and a full disk.
 
 use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_storage::engine::{ChunkEngine as _, EngineError, Finished, Judged, disk::DiskEngine};
+use dfs_storage::engine::{ChunkEngine as _, EngineError, WriteOutcome, VerifyOutcome, disk::FileEngine};
 use proptest::prelude::*;
 
-use crate::harness::{chunk_file, chunk_id, content, facts};
+use crate::harness::{chunk_file, chunk_id, content, info};
 
-fn open(dir: &Path) -> DiskEngine {
-    DiskEngine::open(dir, None, Some(0), 1).expect("opens")
+fn open(dir: &Path) -> FileEngine {
+    FileEngine::open(dir, None, Some(0), 1).expect("opens")
 }
 
-fn store(engine: &DiskEngine, id: ChunkId, data: &Bytes) -> Result<Finished, EngineError> {
-    let mut writer = engine.begin(facts(id, data))?;
+fn store(engine: &FileEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcome, EngineError> {
+    let mut writer = engine.begin(info(id, data))?;
     writer.append(std::slice::from_ref(data))?;
     writer.finish()
 }
@@ -27,7 +27,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn pieces_of_any_size_come_back(
+    fn pieces_of_any_size_round_trip(
         length in 1usize..400_000,
         cuts in proptest::collection::vec(1usize..150_000, 0..20),
         from in any::<prop::sample::Index>(),
@@ -36,7 +36,7 @@ proptest! {
         let engine = open(tmp.path());
         let data = content(length, 1);
 let id = chunk_id(1);
-        let mut writer = engine.begin(facts(id, &data)).expect("begins");
+        let mut writer = engine.begin(info(id, &data)).expect("begins");
         let mut rest = data.clone();
         let mut pieces = vec![];
         for cut in cuts {
@@ -46,9 +46,9 @@ let id = chunk_id(1);
         for group in pieces.chunks(3) {
             writer.append(group).expect("appends");
         }
-        prop_assert_eq!(writer.finish().expect("finishes"), Finished::New);
+        prop_assert_eq!(writer.finish().expect("finishes"), WriteOutcome::Created);
         let chunk = engine.open(id).expect("opens");
-        prop_assert_eq!(chunk.facts(), &facts(id, &data));
+        prop_assert_eq!(chunk.info(), &info(id, &data));
         let from = from.index(length);
         let mut buffer = vec![0; length - from];
         chunk.read_at(&mut buffer, from as u32).expect("reads");
@@ -57,7 +57,7 @@ let id = chunk_id(1);
     }
 
     #[test]
-    fn any_flipped_bit_and_any_truncation_is_found(
+    fn bit_flips_and_truncation_are_detected(
         length in 1usize..200_000,
         at in any::<prop::sample::Index>(),
         bit in 0u8..8,
@@ -84,8 +84,8 @@ let id = chunk_id(2);
         if truncate || at >= length {
             prop_assert!(corrupt(engine.open(id).map(drop)));
             prop_assert_eq!(engine.list(None, 10).expect("lists").damaged, vec![id]);
-            // A copy from a good replica replaces it.
-            prop_assert_eq!(store(&engine, id, &data).expect("stores"), Finished::New);
+            // An intact replica replaces the corrupt one.
+            prop_assert_eq!(store(&engine, id, &data).expect("stores"), WriteOutcome::Created);
             prop_assert!(engine.verify(id).is_ok());
             prop_assert_eq!(engine.usage().expect("usage").chunks, 1);
         }
@@ -93,19 +93,19 @@ let id = chunk_id(2);
 }
 
 #[test]
-fn bad_bytes_never_become_visible() {
+fn corrupt_data_never_becomes_visible() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
     let data = content(200_000, 3);
     let id = chunk_id(3);
     let mut bad = data.to_vec();
     bad[70_000] ^= 1;
-    let mut writer = engine.begin(facts(id, &data)).expect("begins");
+    let mut writer = engine.begin(info(id, &data)).expect("begins");
     let error = writer.append(&[Bytes::from(bad)]).expect_err("damaged");
-    assert!(matches!(error, EngineError::Damaged { .. }), "{error}");
+    assert!(matches!(error, EngineError::CorruptInTransit { .. }), "{error}");
     drop(writer);
     for length in [199_999, 200_001] {
-        let mut writer = engine.begin(facts(id, &data)).expect("begins");
+        let mut writer = engine.begin(info(id, &data)).expect("begins");
         let error = writer
             .append(&[content(length, 3)])
             .and_then(|()| writer.finish())
@@ -118,15 +118,15 @@ fn bad_bytes_never_become_visible() {
 }
 
 #[test]
-fn the_same_chunk_twice_is_one_and_another_content_is_refused() {
+fn write_is_idempotent_and_different_content_is_rejected() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
     let data = content(100_000, 4);
     let id = chunk_id(4);
-    assert_eq!(store(&engine, id, &data).expect("stores"), Finished::New);
+    assert_eq!(store(&engine, id, &data).expect("stores"), WriteOutcome::Created);
     assert_eq!(
         store(&engine, id, &data).expect("stores"),
-        Finished::AlreadyThere
+        WriteOutcome::AlreadyExists
     );
     assert!(matches!(
         store(&engine, id, &content(100_000, 5)),
@@ -142,16 +142,16 @@ fn the_same_chunk_twice_is_one_and_another_content_is_refused() {
 }
 
 #[test]
-fn leftovers_of_a_crash_are_dropped_and_the_rest_is_counted() {
+fn recovery_removes_temporary_files_and_counts_chunks() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
     for n in 0..20 {
         store(&engine, chunk_id(n), &content(1000, n)).expect("stores");
     }
     let usage = engine.usage().expect("usage");
-    // As after a crash: a half-written file that was never cleaned up.
+    // Simulate a crash that leaves a partially written file.
     let mut writer = engine
-        .begin(facts(chunk_id(99), &content(5000, 99)))
+        .begin(info(chunk_id(99), &content(5000, 99)))
         .expect("begins");
     writer
         .append(&[content(5000, 99).slice(..2000)])
@@ -176,9 +176,9 @@ fn leftovers_of_a_crash_are_dropped_and_the_rest_is_counted() {
     assert!(leaf.with_file_name("notes.txt").exists());
 }
 
-/// Needs root to mount a file. Otherwise it prints a note and passes.
+/// Requires root for a bind mount; skipped otherwise.
 #[test]
-fn a_leftover_that_cannot_be_removed_does_not_matter() {
+fn unremovable_temporary_file_is_tolerated() {
     let tmp = tempfile::tempdir().expect("tmp");
     drop(open(tmp.path()));
     let [source, left] = ["source", "tmp/left"].map(|name| tmp.path().join(name));
@@ -194,7 +194,7 @@ fn a_leftover_that_cannot_be_removed_does_not_matter() {
         return;
     }
     let removed = fs::remove_file(&left);
-    let opened = DiskEngine::open(tmp.path(), None, Some(0), 1);
+    let opened = FileEngine::open(tmp.path(), None, Some(0), 1);
     assert!(
         Command::new("umount")
             .arg(&left)
@@ -206,7 +206,7 @@ fn a_leftover_that_cannot_be_removed_does_not_matter() {
     let engine = opened.expect("opens");
     assert_eq!(
         store(&engine, chunk_id(1), &content(1000, 1)).expect("stores"),
-        Finished::New
+        WriteOutcome::Created
     );
 }
 
@@ -246,7 +246,7 @@ fn pages_list_everything_once_in_order() {
         loop {
             let page = engine.list(after, limit).expect("lists");
             assert!(page.chunks.len() <= limit);
-            found.extend(page.chunks.iter().map(|held| held.id));
+            found.extend(page.chunks.iter().map(|entry| entry.id));
             after = found.last().copied();
             if page.last {
                 break;
@@ -257,9 +257,9 @@ fn pages_list_everything_once_in_order() {
 }
 
 #[test]
-fn capacity_is_a_limit_before_the_first_byte() {
+fn capacity_is_enforced_before_the_first_byte() {
     let tmp = tempfile::tempdir().expect("tmp");
-    let engine = DiskEngine::open(tmp.path(), Some(300_000), Some(0), 1).expect("opens");
+    let engine = FileEngine::open(tmp.path(), Some(300_000), Some(0), 1).expect("opens");
     store(&engine, chunk_id(1), &content(200_000, 1)).expect("fits");
     let error = store(&engine, chunk_id(2), &content(200_000, 2)).expect_err("full");
     assert_eq!(error.code(), ErrorCode::NoSpace);
@@ -268,9 +268,9 @@ fn capacity_is_a_limit_before_the_first_byte() {
     store(&engine, chunk_id(2), &content(200_000, 2)).expect("fits again");
 }
 
-/// Needs root to mount a file system. Otherwise it prints a note and passes.
+/// Requires root to mount a tmpfs; skipped otherwise.
 #[test]
-fn a_full_disk_is_no_space_and_leaves_nothing() {
+fn full_disk_returns_no_space_and_leaves_no_file() {
     let tmp = tempfile::tempdir().expect("tmp");
     let mounted = Command::new("mount")
         .args(["-t", "tmpfs", "-o", "size=2m", "dfs-test"])
@@ -282,9 +282,9 @@ fn a_full_disk_is_no_space_and_leaves_nothing() {
     }
     let result = std::panic::catch_unwind(|| {
         let engine = open(tmp.path());
-        // Another program fills the disk after the engine has reserved the space.
+        // Another process fills the disk after the engine has reserved the space.
         let mut writer = engine
-            .begin(facts(chunk_id(1), &content(1 << 20, 1)))
+            .begin(info(chunk_id(1), &content(1 << 20, 1)))
             .expect("begins");
         fs::write(tmp.path().join("other"), vec![1; 1800 << 10]).expect("fill");
         let error = writer
@@ -313,7 +313,7 @@ fn a_full_disk_is_no_space_and_leaves_nothing() {
 }
 
 #[test]
-fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
+fn corrupt_replicas_are_quarantined_and_replaceable() {
     let tmp = tempfile::tempdir().expect("tmp");
     let engine = open(tmp.path());
     let data = content(300_000, 5);
@@ -331,29 +331,29 @@ fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
         file.write_all_at(&[byte[0] ^ 1], 200_000).expect("write");
     };
     assert_eq!(
-        engine.judge(chunk_id(1), false).expect("reads"),
-        Judged::Whole(facts(chunk_id(1), &data))
+        engine.verify_or_quarantine(chunk_id(1), false).expect("reads"),
+        VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
     assert_eq!(
-        engine.judge(chunk_id(9), false).expect("looks"),
-        Judged::Missing
+        engine.verify_or_quarantine(chunk_id(9), false).expect("looks"),
+        VerifyOutcome::Missing
     );
     let opened = engine.open(chunk_id(2)).expect("opens");
     flip(2);
     assert!(
-        matches!(engine.judge(chunk_id(2), false), Ok(Judged::SetAside { reason }) if reason.contains("block"))
+        matches!(engine.verify_or_quarantine(chunk_id(2), false), Ok(VerifyOutcome::Quarantined { reason }) if reason.contains("block"))
     );
     assert!(
         matches!(engine.open(chunk_id(2)), Err(EngineError::Missing(_))),
-        "nobody gets it from the cache"
+        "the open-chunk cache is invalidated"
     );
     drop(opened);
     assert_eq!((engine.counts().0, engine.quarantine_size().0), (2, 1));
     assert_eq!(
         store(&engine, chunk_id(2), &data).expect("stores"),
-        Finished::New
+        WriteOutcome::Created
     );
-    // An invalid footer is found when a good copy arrives. The bad copy is kept here too.
+    // A replica with an invalid footer is quarantined when an intact one is written.
     fs::OpenOptions::new()
         .write(true)
         .open(chunk_file(tmp.path(), chunk_id(3)))
@@ -362,48 +362,48 @@ fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
         .expect("cut");
     assert_eq!(
         store(&engine, chunk_id(3), &data).expect("stores"),
-        Finished::New
+        WriteOutcome::Created
     );
     let kept: Vec<ChunkId> = engine
         .quarantined()
         .expect("lists")
         .into_iter()
-        .map(|copy| copy.id)
+        .map(|replica| replica.id)
         .collect();
     assert_eq!(kept.len(), 2);
     assert!(kept.contains(&chunk_id(2)) && kept.contains(&chunk_id(3)));
-    // A bad copy that cannot be set aside does not count either, and a good one replaces it.
+    // A corrupt replica that cannot be quarantined is overwritten by an intact one.
     let quarantine = tmp.path().join("quarantine");
     let elsewhere = tmp.path().join("elsewhere");
     fs::rename(&quarantine, &elsewhere).expect("rename");
     fs::write(&quarantine, "no directory").expect("write");
     flip(1);
     assert!(
-        matches!(engine.judge(chunk_id(1), false), Ok(Judged::Stays { reason }) if reason.contains("set aside"))
+        matches!(engine.verify_or_quarantine(chunk_id(1), false), Ok(VerifyOutcome::QuarantineFailed { reason }) if reason.contains("quarantine failed"))
     );
     assert_eq!(
         store(&engine, chunk_id(1), &data).expect("stores"),
-        Finished::New
+        WriteOutcome::Created
     );
     assert_eq!(
-        engine.judge(chunk_id(1), false).expect("reads"),
-        Judged::Whole(facts(chunk_id(1), &data))
+        engine.verify_or_quarantine(chunk_id(1), false).expect("reads"),
+        VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
     assert_eq!(
         store(&engine, chunk_id(1), &data).expect("stores"),
-        Finished::AlreadyThere
+        WriteOutcome::AlreadyExists
     );
     assert_eq!(engine.counts().0, 3);
-    // A quarantine directory that someone has removed is created again.
+    // A removed quarantine directory is recreated.
     fs::remove_file(&quarantine).expect("remove");
     flip(1);
     assert!(matches!(
-        engine.judge(chunk_id(1), false),
-        Ok(Judged::SetAside { .. })
+        engine.verify_or_quarantine(chunk_id(1), false),
+        Ok(VerifyOutcome::Quarantined { .. })
     ));
     let kept = quarantine
         .read_dir()
-        .expect("is there")
+        .expect("exists")
         .next()
         .expect("one")
         .expect("reads");
@@ -415,7 +415,7 @@ fn only_what_is_bad_is_set_aside_and_its_place_is_free_then() {
     assert_eq!(
         (engine.counts().0, engine.quarantine_size().0),
         (2, 3),
-        "counted at the start"
+        "counted at startup"
     );
     assert_eq!(engine.ids(None, 2).expect("lists").len(), 2);
 }

@@ -1,4 +1,4 @@
-//! A metadata server that is controlled by the tests.
+//! A scriptable metadata server.
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
@@ -18,20 +18,20 @@ use tonic::{Request, Response, Status};
 use crate::harness::CLUSTER;
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct MetaState {
     pub(crate) registrations: Vec<v1::RegisterNodeRequest>,
-    pub(crate) goodbyes: Vec<v1::DeregisterNodeRequest>,
-    /// Uuids of nodes that have reported that they are starting.
-    pub(crate) starts: Vec<bytes::Bytes>,
+    pub(crate) deregistrations: Vec<v1::DeregisterNodeRequest>,
+    /// Uuids from startup pings.
+    pub(crate) startup_pings: Vec<bytes::Bytes>,
     pub(crate) heartbeats: Vec<v1::HeartbeatRequest>,
-    pub(crate) receipts: Vec<v1::ChunkReceipt>,
+    pub(crate) acks: Vec<v1::ReplicaAck>,
     pub(crate) repairs: Vec<v1::RepairOutcome>,
-    /// Chunks that are referenced although no live node holds them.
+    /// Referenced chunks that have no live replica.
     pub(crate) lost: Vec<bytes::Bytes>,
-    /// Answers to the next heartbeats, one for each.
-    pub(crate) answers: VecDeque<v1::HeartbeatResponse>,
-    /// The page of the inventory that each answer asks for until it has come.
-    pub(crate) wanted: Option<v1::InventoryRequest>,
+    /// Responses to the next heartbeats, in order.
+    pub(crate) responses: VecDeque<v1::HeartbeatResponse>,
+    /// The full-report page that every response requests until it arrives.
+    pub(crate) wanted: Option<v1::ChunkReportRequest>,
     /// Number of heartbeats that will fail.
     pub(crate) fail: usize,
     pub(crate) cluster: Option<[u8; 16]>,
@@ -42,16 +42,16 @@ pub(crate) struct State {
 
 #[derive(Clone, Default)]
 pub(crate) struct FakeMeta {
-    pub(crate) state: Arc<Mutex<State>>,
+    pub(crate) state: Arc<Mutex<MetaState>>,
 }
 
-impl State {
-    /// Whether a heartbeat has reported that a bad copy of this chunk was set aside.
-    pub(crate) fn was_told_of(&self, id: &[u8]) -> bool {
+impl MetaState {
+    /// Returns whether a heartbeat reported a quarantined replica of this chunk.
+    pub(crate) fn has_quarantine_report(&self, id: &[u8]) -> bool {
         self.heartbeats
             .iter()
-            .flat_map(|beat| &beat.quarantined)
-            .any(|copy| copy.chunk_id == *id)
+            .flat_map(|heartbeat| &heartbeat.quarantined)
+            .any(|replica| replica.chunk_id == *id)
     }
 }
 
@@ -67,16 +67,16 @@ impl FakeMeta {
         (meta, address)
     }
 
-    pub(crate) fn with<T>(&self, use_it: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn with<T>(&self, use_it: impl FnOnce(&mut MetaState) -> T) -> T {
         use_it(&mut self.state.lock())
     }
 
-    fn led(&self) -> Result<MutexGuard<'_, State>, Status> {
+    fn as_leader(&self) -> Result<MutexGuard<'_, MetaState>, Status> {
         let state = self.state.lock();
         match &state.leader {
             Some(leader) => Err(RpcError {
                 code: ErrorCode::NotLeader,
-                message: "ask the leader".into(),
+                message: "not the leader".into(),
                 leader: Some(leader.clone()),
             }
             .into()),
@@ -90,7 +90,7 @@ macro_rules! unused {
         #[tonic::async_trait]
         impl MetadataService for FakeMeta {
             $(async fn $name(&self, _: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                Err(Status::unimplemented("not in this test"))
+                Err(Status::unimplemented("not implemented by the test server"))
             })*
 
             async fn register_node(
@@ -123,7 +123,7 @@ macro_rules! unused {
                 state.heartbeats.push(request);
                 if state.fail > 0 {
                     state.fail -= 1;
-                    return Err(RpcError::new(ErrorCode::Internal, "told to fail").into());
+                    return Err(RpcError::new(ErrorCode::Internal, "injected failure").into());
                 }
                 let mut answer = state.answers.pop_front().unwrap_or_default();
                 answer.acked_seq = acked_seq;

@@ -1,4 +1,4 @@
-//! Storage nodes in this process, and the few calls that tests need.
+//! In-process storage nodes and RPC helpers.
 
 use std::{
     net::SocketAddr,
@@ -12,13 +12,13 @@ use clap::Parser as _;
 use dfs_common::{
     ChunkId, ClusterId, FileId, NodeId,
     checksum::{block_crcs, sha256},
-    disk::{ScrubOrder, ScrubVerb},
+    disk_report::{ScrubCommand, ScrubAction},
 };
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    stream::{self, Item, MessageReader, Reader},
-    traffic::Traffic,
+    stream::{self, StreamItem, MessageReader, ChunkStreamReader},
+    stall_timeout::TrafficCounter,
     transport,
     v1::{
         ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
@@ -27,25 +27,25 @@ use dfs_proto::{
 };
 use dfs_storage::{
     config::Config,
-    data_dir::{DataDir, Membership},
-    engine::ChunkFacts,
-    scrub::Scrub,
-    server::Server,
+    data_dir::{VolumeDir, NodeMembership},
+    engine::ChunkInfo,
+    scrub::Scrubber,
+    server::StorageServer,
 };
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// An address at which nobody listens.
+/// An address with no listener.
 pub(crate) const NOWHERE: &str = "127.0.0.1:1";
 
 pub(crate) struct TestNode {
     pub(crate) id: u32,
-    pub(crate) server: Server,
+    pub(crate) server: StorageServer,
     pub(crate) dir: TempDir,
 }
 
-/// Bytes that differ from block to block.
+/// Returns pseudo-random data.
 pub(crate) fn content(length: usize, seed: u64) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(length + 8);
@@ -63,8 +63,8 @@ pub(crate) fn chunk_id(n: u64) -> ChunkId {
     ChunkId::derive(FileId([9; 16]), n, 0)
 }
 
-pub(crate) fn facts(id: ChunkId, data: &[u8]) -> ChunkFacts {
-    ChunkFacts {
+pub(crate) fn info(id: ChunkId, data: &[u8]) -> ChunkInfo {
+    ChunkInfo {
         id,
         file_id: FileId([9; 16]),
         length: data.len() as u32,
@@ -91,19 +91,19 @@ pub(crate) fn config(dir: &Path, id: u32, meta: &str, more: &[&str]) -> Config {
 }
 
 impl TestNode {
-    /// A node that was registered before, so that it serves without metadata.
+    /// Starts a node with an existing membership, so that it serves without a metadata server.
     pub(crate) async fn start(id: u32, more: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("tmp");
-        let mut data_dir = DataDir::open(dir.path(), "x").expect("fresh");
+        let mut data_dir = VolumeDir::open(dir.path(), "x").expect("fresh");
         data_dir
-            .join(Membership {
+            .save_membership(NodeMembership {
                 cluster: CLUSTER,
                 node: NodeId(id),
                 epoch: 0,
             })
             .expect("stamp");
         drop(data_dir);
-        let server = Server::start(&config(dir.path(), id, NOWHERE, more))
+        let server = StorageServer::start(&config(dir.path(), id, NOWHERE, more))
             .await
             .expect("starts");
         Self { id, server, dir }
@@ -138,7 +138,7 @@ impl TestNode {
             .count()
     }
 
-    /// Number of bad copies in quarantine.
+    /// Returns the number of quarantined replicas.
     pub(crate) fn quarantined(&self) -> usize {
         std::fs::read_dir(self.dir.path().join("quarantine"))
             .expect("list")
@@ -152,14 +152,14 @@ impl TestNode {
         forward: &[ForwardTo],
         quorum: u32,
     ) -> PutChunkHeader {
-        let facts = facts(id, data);
+        let info = info(id, data);
         PutChunkHeader {
             cluster_id: id_bytes(CLUSTER.as_bytes()),
             chunk_id: id_bytes(id.as_bytes()),
-            file_id: id_bytes(facts.file_id.as_bytes()),
-            length: facts.length,
-            sha256: id_bytes(&facts.sha256),
-            block_crc32c: facts.block_crcs,
+            file_id: id_bytes(info.file_id.as_bytes()),
+            length: info.length,
+            sha256: id_bytes(&info.sha256),
+            block_crc32c: info.block_crcs,
             forward: forward.to_vec(),
             write_quorum: quorum,
             capability: Bytes::new(),
@@ -218,12 +218,12 @@ pub(crate) async fn put_raw(
 ) -> Result<PutChunkResponse, RpcError> {
     let request = stream::request(
         "/dfs.v1.StorageService/PutChunk",
-        stream::whole_body(header, data, &Traffic::default()),
+        stream::buffered_body(header, data, &TrafficCounter::default()),
     );
     let body = stream::call(&mut channel, request).await?;
     Ok(stream::read_message(&mut MessageReader::new(body))
         .await?
-        .expect("an answer"))
+        .expect("a response"))
 }
 
 pub(crate) async fn get_raw(
@@ -234,13 +234,13 @@ pub(crate) async fn get_raw(
         "/dfs.v1.StorageService/GetChunk",
         stream::message_body(&request),
     );
-    let mut reader = Reader::<GetChunkHeader>::new(stream::call(&mut channel, request).await?);
+    let mut reader = ChunkStreamReader::<GetChunkHeader>::new(stream::call(&mut channel, request).await?);
     let header = reader.header().await?;
     let mut data = Vec::new();
     while let Some(item) = reader.next().await? {
         match item {
-            Item::Data(piece) => data.extend_from_slice(&piece),
-            Item::Header(_) => panic!("a second header"),
+            StreamItem::Data(piece) => data.extend_from_slice(&piece),
+            StreamItem::Header(_) => panic!("a second header"),
         }
     }
     Ok((header, data))
@@ -255,7 +255,7 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// A peer that answers pings but does none of the work.
+/// Starts a peer that responds to HTTP/2 pings but never to requests.
 pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHandle<()>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
@@ -276,7 +276,7 @@ pub(crate) async fn stuck_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHan
     (ForwardTo { node_id, address }, task)
 }
 
-/// A peer that accepts connections but never sends anything.
+/// Starts a peer that accepts TCP connections but never sends anything.
 pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHandle<()>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
@@ -291,11 +291,11 @@ pub(crate) async fn hung_peer(node_id: u32) -> (ForwardTo, tokio::task::JoinHand
     (ForwardTo { node_id, address }, task)
 }
 
-/// Gives an order to a scrub, with a number above those that tests choose themselves.
-pub(crate) fn order(scrub: &Scrub, verb: ScrubVerb) {
+/// Applies a scrub command, with a sequence number above those that tests use explicitly.
+pub(crate) fn order(scrubber: &Scrubber, verb: ScrubAction) {
     static LAST: AtomicU64 = AtomicU64::new(1000);
-    scrub.order(ScrubOrder {
-        number: LAST.fetch_add(1, Ordering::Relaxed),
-        verb,
+    scrubber.apply_command(ScrubCommand {
+        seq: LAST.fetch_add(1, Ordering::Relaxed),
+        action: verb,
     });
 }

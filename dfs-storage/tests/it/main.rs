@@ -1,4 +1,4 @@
-//! Tests of the storage node against real sockets and disks: one binary, so that it is linked once.
+//! Integration tests with real sockets and disks, in one binary to save link time.
 
 mod disks;
 mod engine;

@@ -1,17 +1,17 @@
-//! Registration, heartbeats and the work they bring, with a metadata server that is controlled by the tests.
+//! Registration, heartbeats and leader commands, against a scriptable metadata server.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, Uuid, backoff::Policy};
+use dfs_common::{ErrorCode, Uuid, backoff::BackoffPolicy};
 use dfs_proto::{
     convert::id_bytes,
-    v1::{self, HeartbeatResponse, InventoryPage, InventoryRequest, RepairJob},
+    v1::{self, HeartbeatResponse, ChunkReportPage, ChunkReportRequest, RepairJob},
 };
 use dfs_storage::{
-    data_dir::DataDirError,
+    data_dir::VolumeDirError,
     meta_client::MetaClient,
-    server::{Server, ServerError},
+    server::{StorageServer, ServerError},
     starting,
 };
 
@@ -20,11 +20,11 @@ use crate::{
     harness::{TestNode, chunk_id, config, content, eventually},
 };
 
-/// A node that registers with `meta` as number 1.
+/// Starts a node that registers with `meta` as node 1.
 async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = Server::start(&config(
+    let server = StorageServer::start(&config(
         dir.path(),
         1,
         &address.to_string(),
@@ -37,8 +37,8 @@ async fn registered(meta: &FakeMeta, address: std::net::SocketAddr) -> TestNode 
     node
 }
 
-fn answer(meta: &FakeMeta, answer: HeartbeatResponse) {
-    meta.with(|state| state.answers.push_back(answer));
+fn response(meta: &FakeMeta, response: HeartbeatResponse) {
+    meta.with(|state| state.responses.push_back(response));
 }
 
 fn job(id: u64, chunk: u64, data: &[u8], target: &TestNode) -> RepairJob {
@@ -55,7 +55,7 @@ fn job(id: u64, chunk: u64, data: &[u8], target: &TestNode) -> RepairJob {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fresh_node_registers_is_stamped_and_comes_back_as_itself() {
+async fn new_node_registers_and_keeps_identity_after_restart() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let first = meta.with(|state| state.registrations[0].clone());
@@ -69,16 +69,16 @@ async fn a_fresh_node_registers_is_stamped_and_comes_back_as_itself() {
     );
     assert_eq!(first.address, node.address().to_string());
     let TestNode { server, dir, .. } = node;
-    // The directory is in use, so a second process is refused.
-    let error = Server::start(&config(dir.path(), 1, &address.to_string(), &[]))
+    // The directory is locked, so a second server fails to start.
+    let error = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &[]))
         .await
         .expect_err("locked");
     assert!(
-        matches!(error, ServerError::DataDir(DataDirError::Locked { .. })),
+        matches!(error, ServerError::DataDir(VolumeDirError::Locked { .. })),
         "{error}"
     );
     server.stop().await;
-    let goodbye = meta.with(|state| state.goodbyes[0]);
+    let goodbye = meta.with(|state| state.deregistrations[0]);
     assert_eq!(
         (goodbye.node_id, goodbye.incarnation),
         (1, first.incarnation)
@@ -91,29 +91,29 @@ async fn a_fresh_node_registers_is_stamped_and_comes_back_as_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_registered_says_that_it_counts_its_chunks() {
+async fn registered_node_pings_during_startup_scan() {
     let (meta, address) = FakeMeta::start().await;
-    let policy = Policy {
+    let policy = BackoffPolicy {
         initial: Duration::from_millis(10),
         max: Duration::from_millis(100),
     };
     let client = MetaClient::new(vec![address.to_string()], Duration::from_secs(5), policy)
         .expect("an address");
     let uuid = Uuid::random();
-    let is_told = || {
+    let is_reported = || {
         meta.with(|state| {
             state
-                .starts
+                .startup_pings
                 .first()
-                .is_some_and(|told| told[..] == uuid.as_bytes()[..])
+                .is_some_and(|reported| reported[..] == uuid.as_bytes()[..])
         })
     };
-    starting::told(&client, Some(uuid), || 7, eventually("it is told", is_told)).await;
-    starting::told(&client, None, || 7, async {}).await;
+    starting::ping_during(&client, Some(uuid), || 7, eventually("the startup ping arrives", is_reported)).await;
+    starting::ping_during(&client, None, || 7, async {}).await;
     assert_eq!(
-        meta.with(|state| state.starts.len()),
+        meta.with(|state| state.startup_pings.len()),
         1,
-        "a new one has nothing to tell"
+        "an unregistered node sends no ping"
     );
 }
 
@@ -121,9 +121,9 @@ async fn server_again(
     meta: &FakeMeta,
     address: std::net::SocketAddr,
     dir: &std::path::Path,
-) -> Server {
+) -> StorageServer {
     let before = meta.with(|state| state.registrations.len());
-    let server = Server::start(&config(dir, 1, &address.to_string(), &[]))
+    let server = StorageServer::start(&config(dir, 1, &address.to_string(), &[]))
         .await
         .expect("starts");
     eventually("registers again", || {
@@ -134,13 +134,13 @@ async fn server_again(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_cluster_ends_the_node() {
+async fn wrong_cluster_stops_the_node() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
     meta.with(|state| state.cluster = Some([66; 16]));
-    let mut server = Server::start(&config(dir.path(), 1, &address.to_string(), &[]))
+    let mut server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &[]))
         .await
         .expect("starts");
     let error = tokio::time::timeout(Duration::from_secs(10), server.failed())
@@ -151,23 +151,23 @@ async fn another_cluster_ends_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn differences_are_repeated_until_acknowledged() {
+async fn incremental_reports_are_resent_until_acknowledged() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     meta.with(|state| (state.fail, state.heartbeats) = (3, vec![]));
-    node.put_as_member(1, &content(5000, 1)).await;
+    node.put_local(1, &content(5000, 1)).await;
     let expected = vec![id_bytes(chunk_id(1).as_bytes())];
-    let reported = |state: &mut crate::fake_meta::State| -> Vec<(u64, Vec<Bytes>)> {
+    let reported = |state: &mut crate::fake_meta::MetaState| -> Vec<(u64, Vec<Bytes>)> {
         let told = state
             .heartbeats
             .iter()
-            .filter(|beat| !beat.added.is_empty());
-        told.map(|beat| {
+            .filter(|heartbeat| !heartbeat.added.is_empty());
+        told.map(|heartbeat| {
             (
-                beat.inventory_seq,
-                beat.added
+                heartbeat.report_seq,
+                heartbeat.added
                     .iter()
-                    .map(|held| held.chunk_id.clone())
+                    .map(|entry| entry.chunk_id.clone())
                     .collect(),
             )
         })
@@ -179,19 +179,19 @@ async fn differences_are_repeated_until_acknowledged() {
                 && state
                     .heartbeats
                     .last()
-                    .is_some_and(|beat| beat.added.is_empty())
+                    .is_some_and(|heartbeat| heartbeat.added.is_empty())
         })
     })
     .await;
-    let beats = meta.with(|state| state.heartbeats.len());
-    eventually("goes on", || {
-        meta.with(|state| state.heartbeats.len() >= beats + 3)
+    let heartbeats = meta.with(|state| state.heartbeats.len());
+    eventually("more heartbeats arrive", || {
+        meta.with(|state| state.heartbeats.len() >= heartbeats + 3)
     })
     .await;
     let reported = meta.with(reported);
     assert!(
         reported.len() <= 4,
-        "acknowledged differences are not repeated: {reported:?}"
+        "acknowledged reports are not repeated: {reported:?}"
     );
     assert!(
         reported
@@ -199,33 +199,33 @@ async fn differences_are_repeated_until_acknowledged() {
             .all(|(seq, added)| *seq == 1 && *added == expected),
         "{reported:?}"
     );
-    let beat = meta.with(|state| state.heartbeats.last().cloned().expect("beats"));
-    assert_eq!((beat.chunk_count, beat.added.len()), (1, 0));
+    let heartbeat = meta.with(|state| state.heartbeats.last().cloned().expect("beats"));
+    assert_eq!((heartbeat.chunk_count, heartbeat.added.len()), (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletions_are_done_and_confirmed() {
+async fn deletions_are_executed_and_confirmed() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     meta.with(|state| state.heartbeat_ms = 50);
-    node.put_as_member(1, &content(5000, 1)).await;
+    node.put_local(1, &content(5000, 1)).await;
     let ids = vec![
         id_bytes(chunk_id(1).as_bytes()),
         id_bytes(chunk_id(2).as_bytes()),
     ];
-    answer(
+    response(
         &meta,
         HeartbeatResponse {
             delete: ids.clone(),
             ..Default::default()
         },
     );
-    eventually("confirmed, the missing one too", || {
+    eventually("both deletions are confirmed, including the missing chunk", || {
         meta.with(|state| {
             let mut deleted: Vec<_> = state
                 .heartbeats
                 .iter()
-                .flat_map(|beat| beat.deleted.clone())
+                .flat_map(|heartbeat| heartbeat.deleted.clone())
                 .collect();
             deleted.sort_unstable();
             let mut wanted = ids.clone();
@@ -238,20 +238,20 @@ async fn deletions_are_done_and_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_is_not_obeyed() {
+async fn commands_of_deposed_leader_are_ignored() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
-    node.put_as_member(1, &content(5000, 1)).await;
-    answer(
+    node.put_local(1, &content(5000, 1)).await;
+    response(
         &meta,
         HeartbeatResponse {
             leader_term: 5,
             ..Default::default()
         },
     );
-    eventually("term seen", || meta.with(|state| state.answers.is_empty())).await;
+    eventually("term seen", || meta.with(|state| state.responses.is_empty())).await;
     let delete = vec![id_bytes(chunk_id(1).as_bytes())];
-    answer(
+    response(
         &meta,
         HeartbeatResponse {
             leader_term: 4,
@@ -259,16 +259,16 @@ async fn a_deposed_leader_is_not_obeyed() {
             ..Default::default()
         },
     );
-    eventually("old answer given", || {
-        meta.with(|state| state.answers.is_empty())
+    eventually("the stale response is sent", || {
+        meta.with(|state| state.responses.is_empty())
     })
     .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(node.file(chunk_id(1)).exists());
 }
 
-/// The page of the inventory that the node sends when it is asked for it.
-async fn page_sent(meta: &FakeMeta, request: InventoryRequest) -> InventoryPage {
+/// Requests a full-report page and waits for it.
+async fn page_sent(meta: &FakeMeta, request: ChunkReportRequest) -> ChunkReportPage {
     let after = request.after.clone();
     meta.with(|state| state.wanted = Some(request));
     let mut page = None;
@@ -276,7 +276,7 @@ async fn page_sent(meta: &FakeMeta, request: InventoryRequest) -> InventoryPage 
         let mut sent = meta
             .with(|state| std::mem::take(&mut state.heartbeats))
             .into_iter();
-        page = sent.find_map(|beat| beat.inventory.filter(|page| page.after == after));
+        page = sent.find_map(|heartbeat| heartbeat.full_report.filter(|page| page.after == after));
         page.is_some()
     })
     .await;
@@ -284,26 +284,26 @@ async fn page_sent(meta: &FakeMeta, request: InventoryRequest) -> InventoryPage 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_inventory_comes_in_pages() {
+async fn full_chunk_report_is_paged() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let mut ids: Vec<_> = (0..25).map(|n| id_bytes(chunk_id(n).as_bytes())).collect();
     for n in 0..25 {
-        node.put_as_member(n, &content(100, n)).await;
+        node.put_local(n, &content(100, n)).await;
     }
     ids.sort_unstable();
     let mut found = vec![];
     let mut after = Bytes::new();
     loop {
-        let request = InventoryRequest {
+        let request = ChunkReportRequest {
             after: after.clone(),
             limit: 10,
-            run: 3,
-            names_only: false,
+            report_id: 3,
+            ids_only: false,
         };
         let page = page_sent(&meta, request).await;
-        assert_eq!((page.run, &page.after), (3, &after));
-        found.extend(page.chunks.into_iter().map(|held| held.chunk_id));
+        assert_eq!((page.report_id, &page.after), (3, &after));
+        found.extend(page.chunks.into_iter().map(|entry| entry.chunk_id));
         after = found.last().cloned().expect("not empty");
         if page.last {
             break;
@@ -313,17 +313,17 @@ async fn the_inventory_comes_in_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_are_listed_without_opening_the_files() {
+async fn ids_are_listed_without_opening_files() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     for n in 0..3 {
-        node.put_as_member(n, &content(100, n)).await;
+        node.put_local(n, &content(100, n)).await;
     }
     std::fs::write(node.file(chunk_id(1)), b"no footer").expect("write");
-    let request = InventoryRequest {
+    let request = ChunkReportRequest {
         limit: 10,
-        run: 3,
-        names_only: true,
+        report_id: 3,
+        ids_only: true,
         ..Default::default()
     };
     let page = page_sent(&meta, request).await;
@@ -331,18 +331,18 @@ async fn names_are_listed_without_opening_the_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repairs_copy_and_report() {
+async fn repairs_send_replicas_and_report_results() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let target = TestNode::start(2, &[]).await;
     let data = content(3_000_000, 1);
     for n in 1..=3 {
-        node.put_as_member(n, &data).await;
+        node.put_local(n, &data).await;
     }
-    let spoiled = node.file(chunk_id(3));
-    let mut bytes = std::fs::read(&spoiled).expect("read");
+    let corrupted = node.file(chunk_id(3));
+    let mut bytes = std::fs::read(&corrupted).expect("read");
     bytes[2_000_000] ^= 1;
-    std::fs::write(&spoiled, bytes).expect("write");
+    std::fs::write(&corrupted, bytes).expect("write");
     let mut unreachable = job(14, 1, &data, &target);
     unreachable.target = 77;
     unreachable.target_address = crate::harness::NOWHERE.into();
@@ -353,9 +353,9 @@ async fn repairs_copy_and_report() {
         unreachable,
         job(15, 999, &data, &target),
     ];
-    // Sent twice: a running job is not started again.
+    // Sent twice: a running job is not restarted.
     for more in [true, false] {
-        answer(
+        response(
             &meta,
             HeartbeatResponse {
                 repair: repair.clone(),
@@ -364,7 +364,7 @@ async fn repairs_copy_and_report() {
             },
         );
     }
-    let done = |state: &mut crate::fake_meta::State, id| {
+    let done = |state: &mut crate::fake_meta::MetaState, id| {
         state.repairs.iter().find(|done| done.job_id == id).cloned()
     };
     for id in 11..=15 {
@@ -385,104 +385,104 @@ async fn repairs_copy_and_report() {
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);
     assert!(
         !target.file(chunk_id(3)).exists(),
-        "a bad copy is not spread"
+        "corruption is not propagated"
     );
     eventually("corruption and unreachable peer reported", || {
         meta.with(|state| {
-            state.was_told_of(&chunk_id(3).0)
-                && state.heartbeats.iter().any(|beat| beat.unreachable == [77])
+            state.has_quarantine_report(&chunk_id(3).0)
+                && state.heartbeats.iter().any(|heartbeat| heartbeat.unreachable == [77])
                 && state
                     .heartbeats
                     .iter()
-                    .any(|beat| beat.removed == [id_bytes(chunk_id(999).as_bytes())])
+                    .any(|heartbeat| heartbeat.removed == [id_bytes(chunk_id(999).as_bytes())])
         })
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_whole_copies_are_confirmed() {
+async fn only_intact_replicas_are_confirmed() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let data = content(3_000_000, 1);
     for n in 1..=3 {
-        node.put_as_member(n, &data).await;
+        node.put_local(n, &data).await;
     }
-    let spoiled = node.file(chunk_id(2));
-    let mut bytes = std::fs::read(&spoiled).expect("read");
+    let corrupted = node.file(chunk_id(2));
+    let mut bytes = std::fs::read(&corrupted).expect("read");
     bytes[2_000_000] ^= 1;
-    std::fs::write(&spoiled, bytes).expect("write");
+    std::fs::write(&corrupted, bytes).expect("write");
     let wire = |n| id_bytes(chunk_id(n).as_bytes());
     let confirm = vec![wire(1), wire(2), wire(3), wire(999), wire(1)];
-    answer(
+    response(
         &meta,
         HeartbeatResponse {
-            confirm,
+            verify: confirm,
             ..Default::default()
         },
     );
-    let told = |state: &mut crate::fake_meta::State, id: &bytes::Bytes| {
+    let reported = |state: &mut crate::fake_meta::MetaState, id: &bytes::Bytes| {
         state
             .heartbeats
             .iter()
-            .filter(|beat| beat.confirmed.contains(id))
+            .filter(|heartbeat| heartbeat.verified.contains(id))
             .count()
     };
     eventually("confirmed", || {
-        meta.with(|state| told(state, &wire(1)) == 1 && told(state, &wire(3)) == 1)
+        meta.with(|state| reported(state, &wire(1)) == 1 && reported(state, &wire(3)) == 1)
     })
     .await;
     eventually("the others are reported", || {
         meta.with(|state| {
-            state.was_told_of(&chunk_id(2).0)
+            state.has_quarantine_report(&chunk_id(2).0)
                 && state
                     .heartbeats
                     .iter()
-                    .any(|beat| beat.removed == [wire(999)])
+                    .any(|heartbeat| heartbeat.removed == [wire(999)])
         })
     })
     .await;
     assert_eq!(
-        meta.with(|state| told(state, &wire(2)) + told(state, &wire(999))),
+        meta.with(|state| reported(state, &wire(2)) + reported(state, &wire(999))),
         0
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_copies_are_reported_by_the_primary() {
+async fn late_replicas_are_reported_by_the_primary() {
     let (meta, address) = FakeMeta::start().await;
     let node = registered(&meta, address).await;
     let replica = TestNode::start(2, &[]).await;
-    // With a quorum of 1, the other copy may complete after the answer. How often this happens is chance.
+    // With a quorum of 1, the other replica may complete after the response, depending on timing.
     let mut late = 0;
     for n in 0..20 {
         let data = content(2 << 20, n);
-        let answer = node
+        let response = node
             .put(chunk_id(n), &data, &[replica.forward()], 1)
             .await
             .expect("stored");
-        late += answer.pending.len();
+        late += response.pending.len();
     }
     eventually("receipts", || {
-        meta.with(|state| state.receipts.len() == late)
+        meta.with(|state| state.acks.len() == late)
     })
     .await;
     assert!(meta.with(|state| {
         state
-            .receipts
+            .acks
             .iter()
             .all(|r| r.replicas.len() == 1 && r.length == 2 << 20)
     }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_is_followed_and_found_again() {
+async fn node_follows_leader_changes() {
     let (old, old_address) = FakeMeta::start().await;
     let (new, new_address) = FakeMeta::start().await;
     old.with(|state| (state.leader, state.heartbeat_ms) = (Some(new_address.to_string()), 50));
     new.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = Server::start(&config(dir.path(), 1, &old_address.to_string(), &[]))
+    let server = StorageServer::start(&config(dir.path(), 1, &old_address.to_string(), &[]))
         .await
         .expect("starts");
     eventually("redirected", || {
@@ -490,20 +490,20 @@ async fn the_leader_is_followed_and_found_again() {
     })
     .await;
     assert_eq!(old.with(|state| state.registrations.len()), 0);
-    // The leadership goes back, and the new leader does not know this incarnation.
+    // Leadership moves back to a leader that does not know this incarnation.
     new.with(|state| state.leader = Some(old_address.to_string()));
     old.with(|state| {
         state.leader = None;
-        state.answers.push_back(v1::HeartbeatResponse {
+        state.responses.push_back(v1::HeartbeatResponse {
             register_again: true,
             ..Default::default()
         });
     });
-    eventually("registered with the other", || {
+    eventually("registered with the new leader", || {
         old.with(|state| state.registrations.len() == 1)
     })
     .await;
-    eventually("beats there", || {
+    eventually("heartbeats reach the new leader", || {
         old.with(|state| state.heartbeats.len() > 2)
     })
     .await;
@@ -512,7 +512,7 @@ async fn the_leader_is_followed_and_found_again() {
 
 impl TestNode {
     /// Stores a chunk on this node alone.
-    pub(crate) async fn put_as_member(&self, n: u64, data: &Bytes) {
+    pub(crate) async fn put_local(&self, n: u64, data: &Bytes) {
         self.put(chunk_id(n), data, &[], 1).await.expect("stored");
     }
 }

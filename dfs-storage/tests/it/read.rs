@@ -60,12 +60,12 @@ async fn ranges_are_whole_blocks_that_verify() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_and_damaged_chunks_are_told_apart() {
+async fn missing_and_corrupt_chunks_have_distinct_errors() {
     let node = TestNode::start(1, &[]).await;
     let error = node.get(chunk_id(9), 0, 0).await.expect_err("missing");
     assert_eq!(error.code, ErrorCode::ChunkMissing);
     assert_eq!(
-        node.server.node().changes.difference().removed,
+        node.server.node().changes.next_report().removed,
         [chunk_id(9)]
     );
     let id = chunk_id(1);
@@ -77,7 +77,7 @@ async fn missing_and_damaged_chunks_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_bytes_are_found_by_the_reader_or_on_demand_by_the_node() {
+async fn corruption_is_detected_by_client_or_with_verify_reads() {
     for (more, found_by_node) in [(&[][..], false), (&["--verify-reads"], true)] {
         let node = TestNode::start(1, more).await;
         let id = chunk_id(1);
@@ -92,9 +92,9 @@ async fn damaged_bytes_are_found_by_the_reader_or_on_demand_by_the_node() {
                     verifier
                         .update(&read)
                         .and_then(|()| verifier.finish())
-                        .expect_err("the reader finds it");
+                        .expect_err("the client detects the corruption");
                 }
-                // The second read may find the copy already in quarantine.
+                // The second read may find the replica already quarantined.
                 Err(error) => {
                     let expected =
                         matches!(error.code, ErrorCode::Corrupt | ErrorCode::ChunkMissing);
@@ -103,7 +103,7 @@ async fn damaged_bytes_are_found_by_the_reader_or_on_demand_by_the_node() {
             }
         }
         if found_by_node {
-            eventually("it is set aside", || !node.file(id).exists()).await;
+            eventually("the replica is quarantined", || !node.file(id).exists()).await;
             assert_eq!(node.quarantined(), 1);
         } else {
             assert!(
@@ -115,7 +115,7 @@ async fn damaged_bytes_are_found_by_the_reader_or_on_demand_by_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_addressees_are_refused() {
+async fn misdirected_reads_are_rejected() {
     let node = TestNode::start(1, &[]).await;
     let request = GetChunkRequest {
         chunk_id: id_bytes(chunk_id(1).as_bytes()),
@@ -156,7 +156,7 @@ async fn wrong_addressees_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_stand_still_do_not_stop_others() {
+async fn stalled_readers_do_not_block_others() {
     let node = TestNode::start(1, &["--memory", "16M"]).await;
     let id = chunk_id(1);
     let data = content(32 << 20, 1);

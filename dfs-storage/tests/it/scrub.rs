@@ -1,10 +1,10 @@
-//! Scrubs and quarantine on a complete node.
+//! Scrub and quarantine on a complete node.
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use dfs_common::disk::{ScrubState, ScrubVerb};
+use dfs_common::disk_report::{ScrubState, ScrubAction};
 use dfs_proto::{convert::id_bytes, v1};
-use dfs_storage::{scrub::checkpoint::Checkpoint, server::Server};
+use dfs_storage::{scrub::checkpoint::ScrubCheckpoint, server::StorageServer};
 
 use crate::{
     fake_meta::FakeMeta,
@@ -13,26 +13,26 @@ use crate::{
 
 const CHUNKS: u64 = 40;
 
-/// A node with chunks, known to `meta`.
+/// Starts a node with chunks, registered with `meta`.
 async fn filled(meta: &FakeMeta, address: std::net::SocketAddr, more: &[&str]) -> TestNode {
     meta.with(|state| state.heartbeat_ms = 50);
     let dir = tempfile::tempdir().expect("tmp");
-    let server = Server::start(&config(dir.path(), 1, &address.to_string(), more))
+    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), more))
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
     eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
     for n in 0..CHUNKS {
-        node.put_as_member(n, &content(70_000, n)).await;
+        node.put_local(n, &content(70_000, n)).await;
     }
     node
 }
 
-fn spoil(node: &TestNode, n: u64) {
+fn corrupt(node: &TestNode, n: u64) {
     flip(&node.file(chunk_id(n)), n);
 }
 
-/// Damages the file of a chunk, or repairs it if it was damaged by this.
+/// Flips one bit of a chunk file. A second call restores it.
 fn flip(path: &Path, n: u64) {
     let mut bytes = fs::read(path).expect("read");
     let at = (n as usize * 1000) % bytes.len();
@@ -40,69 +40,69 @@ fn flip(path: &Path, n: u64) {
     fs::write(path, bytes).expect("write");
 }
 
-fn order(meta: &FakeMeta, number: u64, verb: v1::ScrubVerb) {
-    let scrub = Some(v1::ScrubOrder {
-        number,
-        verb: verb.into(),
+fn order(meta: &FakeMeta, number: u64, verb: v1::ScrubAction) {
+    let scrubber = Some(v1::ScrubCommand {
+        seq: number,
+        action: verb.into(),
     });
     meta.with(|state| {
-        state.answers.push_back(v1::HeartbeatResponse {
-            scrub,
+        state.responses.push_back(v1::HeartbeatResponse {
+            scrub: scrubber,
             ..Default::default()
         })
     });
 }
 
-fn passes(state: &crate::fake_meta::State) -> Vec<v1::ScrubPass> {
-    let notices = state.heartbeats.iter().flat_map(|beat| &beat.notices);
+fn passes(state: &crate::fake_meta::MetaState) -> Vec<v1::ScrubPass> {
+    let notices = state.heartbeats.iter().flat_map(|heartbeat| &heartbeat.disk_events);
     notices
-        .filter_map(|notice| match &notice.what {
-            Some(v1::disk_notice::What::Pass(pass)) => Some(*pass),
+        .filter_map(|event| match &event.kind {
+            Some(v1::disk_notice::Kind::ScrubPass(pass)) => Some(*pass),
             _ => None,
         })
         .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ordered_pass_finds_every_bad_copy_and_says_so() {
+async fn requested_pass_reports_every_corrupt_replica() {
     let (meta, address) = FakeMeta::start().await;
     let node = filled(&meta, address, &["--scrub-tranquility", "0"]).await;
     let bad: BTreeSet<u64> = (0..CHUNKS).filter(|n| n % 5 == 3).collect();
-    bad.iter().for_each(|n| spoil(&node, *n));
+    bad.iter().for_each(|n| corrupt(&node, *n));
     fs::OpenOptions::new()
         .write(true)
         .open(node.file(chunk_id(0)))
         .expect("open")
         .set_len(500)
         .expect("cut");
-    order(&meta, 7, v1::ScrubVerb::Start);
-    // Sent twice: an order is carried out only once.
-    order(&meta, 7, v1::ScrubVerb::Start);
-    eventually("the pass is told", || {
+    order(&meta, 7, v1::ScrubAction::Start);
+    // Sent twice: a command is applied only once.
+    order(&meta, 7, v1::ScrubAction::Start);
+    eventually("the pass is reported", || {
         meta.with(|state| !passes(state).is_empty())
     })
     .await;
     let pass = meta.with(|state| passes(state)[0]);
-    assert_eq!((pass.chunks, pass.bad), (CHUNKS - 9, 9));
+    assert_eq!((pass.chunks, pass.corrupt), (CHUNKS - 9, 9));
     for n in bad.iter().chain([&0]) {
         assert!(!node.file(chunk_id(*n)).exists());
         eventually("told", || {
-            meta.with(|state| state.was_told_of(&chunk_id(*n).0))
+            meta.with(|state| state.has_quarantine_report(&chunk_id(*n).0))
         })
         .await;
     }
     assert_eq!(node.quarantined(), 9);
-    eventually("the report says so", || {
+    eventually("the disk report includes the pass", || {
         meta.with(|state| {
-            let beat = state.heartbeats.last().expect("beats");
-            let disk = &beat.disks[0];
+            let heartbeat = state.heartbeats.last().expect("beats");
+            let disk = &heartbeat.disks[0];
             let last = disk
                 .scrub
                 .as_ref()
-                .and_then(|scrub| scrub.last)
+                .and_then(|scrubber| scrubber.last)
                 .unwrap_or_default();
-            beat.scrub_order == 7
-                && (disk.quarantined_copies, last.bad, disk.chunk_count) == (9, 9, CHUNKS - 9)
+            heartbeat.applied_scrub_command == 7
+                && (disk.quarantined_replicas, last.corrupt, disk.chunk_count) == (9, 9, CHUNKS - 9)
         })
     })
     .await;
@@ -114,8 +114,9 @@ async fn an_ordered_pass_finds_every_bad_copy_and_says_so() {
             .len()),
         1
     );
-    // A good copy may take the place of a bad one at once. No pass has verified it yet, unlike the other copies.
-    node.put_as_member(3, &content(70_000, 3)).await;
+    // An intact replica can replace a corrupt one immediately. Unlike the others, no pass has
+    // verified it yet.
+    node.put_local(3, &content(70_000, 3)).await;
     let ids = [1, 3, 8].map(|n| id_bytes(chunk_id(n).as_bytes())).to_vec();
     let stat = node
         .control()
@@ -131,27 +132,27 @@ async fn an_ordered_pass_finds_every_bad_copy_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_that_is_due_begins_by_itself_and_a_pause_survives_a_restart() {
+async fn scheduled_pass_starts_and_pause_survives_restart() {
     let (meta, address) = FakeMeta::start().await;
     let more = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
     let node = filled(&meta, address, &more).await;
     eventually("two passes", || meta.with(|state| passes(state).len() >= 2)).await;
-    order(&meta, 1, v1::ScrubVerb::Pause);
-    eventually("it is noted", || {
-        Checkpoint::load(node.dir.path()).is_some_and(|noted| noted.paused)
+    order(&meta, 1, v1::ScrubAction::Pause);
+    eventually("the pause is persisted", || {
+        ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
     let TestNode { server, dir, .. } = node;
     server.stop().await;
-    let server = Server::start(&config(dir.path(), 1, &address.to_string(), &more))
+    let server = StorageServer::start(&config(dir.path(), 1, &address.to_string(), &more))
         .await
         .expect("starts");
-    let scrub = server.node().scrubs[0].clone();
+    let scrubber = server.node().scrubbers[0].clone();
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(scrub.report().state, ScrubState::Paused);
-    harness::order(&scrub, ScrubVerb::Resume);
+    assert_eq!(scrubber.report().state, ScrubState::Paused);
+    harness::order(&scrubber, ScrubAction::Resume);
     let before = meta.with(|state| passes(state).len());
-    eventually("it goes on", || {
+    eventually("the scrub resumes", || {
         meta.with(|state| passes(state).len() > before)
     })
     .await;
@@ -159,57 +160,57 @@ async fn a_pass_that_is_due_begins_by_itself_and_a_pause_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pass_goes_back_with_the_state_of_its_disk() {
+async fn pass_resumes_from_reloaded_checkpoint() {
     let (meta, address) = FakeMeta::start().await;
     let node = filled(&meta, address, &["--scrub-tranquility", "1000"]).await;
     let mut order: Vec<u64> = (0..CHUNKS).collect();
     order.sort_by_key(|n| chunk_id(*n));
-    let scrub = node.server.node().scrubs[0].clone();
-    harness::order(&scrub, ScrubVerb::Start);
-    eventually("it has begun", || {
-        // Each order ends a pause.
-        harness::order(&scrub, ScrubVerb::Resume);
-        scrub.report().chunks >= 2
+    let scrubber = node.server.node().scrubbers[0].clone();
+    harness::order(&scrubber, ScrubAction::Start);
+    eventually("the pass has started", || {
+        // Each command interrupts the delay between chunks.
+        harness::order(&scrubber, ScrubAction::Resume);
+        scrubber.report().chunks >= 2
     })
     .await;
-    harness::order(&scrub, ScrubVerb::Pause);
-    eventually("it is noted", || {
-        Checkpoint::load(node.dir.path()).is_some_and(|noted| noted.paused)
+    harness::order(&scrubber, ScrubAction::Pause);
+    eventually("the pause is persisted", || {
+        ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
-    // As if the disk had come back with what was saved after the first chunk.
-    let mut noted = Checkpoint::load(node.dir.path()).expect("there");
-    noted.pass.as_mut().expect("it is under way").cursor = Some(chunk_id(order[0]));
-    noted.save(node.dir.path()).expect("saved");
-    spoil(&node, order[1]);
-    scrub.reload();
-    harness::order(&scrub, ScrubVerb::Resume);
+    // Simulate a volume that came back with the checkpoint from after the first chunk.
+    let mut checkpoint = ScrubCheckpoint::load(node.dir.path()).expect("there");
+    checkpoint.pass.as_mut().expect("a pass is in progress").cursor = Some(chunk_id(order[0]));
+    checkpoint.save(node.dir.path()).expect("saved");
+    corrupt(&node, order[1]);
+    scrubber.reload();
+    harness::order(&scrubber, ScrubAction::Resume);
     eventually("the next chunk is read", || {
-        meta.with(|state| state.was_told_of(&chunk_id(order[1]).0))
+        meta.with(|state| state.has_quarantine_report(&chunk_id(order[1]).0))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_quarantine_keeps_what_no_good_copy_is_left_of() {
+async fn quarantine_retains_chunks_without_intact_replica() {
     let (meta, address) = FakeMeta::start().await;
-    let more = ["--quarantine-keep", "0s", "--scrub-interval", "0"];
+    let more = ["--quarantine-retention", "0s", "--scrub-interval", "0"];
     let node = filled(&meta, address, &more).await;
     let lost = id_bytes(chunk_id(1).as_bytes());
     meta.with(|state| state.lost = vec![lost.clone()]);
-    (1..4).for_each(|n| spoil(&node, n));
+    (1..4).for_each(|n| corrupt(&node, n));
     let confirm = (1..4).map(|n| id_bytes(chunk_id(n).as_bytes())).collect();
     meta.with(|state| {
-        state.answers.push_back(v1::HeartbeatResponse {
-            confirm,
+        state.responses.push_back(v1::HeartbeatResponse {
+            verify: confirm,
             ..Default::default()
         })
     });
-    eventually("all are told", || {
-        meta.with(|state| (1..4).all(|n| state.was_told_of(&chunk_id(n).0)))
+    eventually("all corrupt replicas are reported", || {
+        meta.with(|state| (1..4).all(|n| state.has_quarantine_report(&chunk_id(n).0)))
     })
     .await;
-    eventually("the others are gone", || node.quarantined() == 1).await;
+    eventually("the unreferenced replicas are purged", || node.quarantined() == 1).await;
     let kept = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
         .next()
@@ -220,25 +221,25 @@ async fn the_quarantine_keeps_what_no_good_copy_is_left_of() {
             .to_string_lossy()
             .starts_with(&chunk_id(1).to_string())
     );
-    assert_eq!(node.server.node().scrubs[0].report().state, ScrubState::Off);
+    assert_eq!(node.server.node().scrubbers[0].report().state, ScrubState::Off);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_copy_of_a_chunk_counts_again_when_it_can_be_read_again() {
+async fn last_replica_is_restored_when_readable_again() {
     let (meta, address) = FakeMeta::start().await;
     let node = filled(&meta, address, &["--scrub-interval", "0"]).await;
     let [lost, other] = [1, 2].map(|n| id_bytes(chunk_id(n).as_bytes()));
     meta.with(|state| state.lost = vec![lost.clone()]);
     let confirm = |id| {
-        let answer = v1::HeartbeatResponse {
-            confirm: vec![id],
+        let response = v1::HeartbeatResponse {
+            verify: vec![id],
             ..Default::default()
         };
-        meta.with(|state| state.answers.push_back(answer));
+        meta.with(|state| state.responses.push_back(response));
     };
-    spoil(&node, 1);
+    corrupt(&node, 1);
     confirm(lost.clone());
-    eventually("it is told", || meta.with(|state| state.was_told_of(&lost))).await;
+    eventually("the corrupt replica is reported", || meta.with(|state| state.has_quarantine_report(&lost))).await;
     assert!(!node.file(chunk_id(1)).exists());
     let kept = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
@@ -246,34 +247,34 @@ async fn the_last_copy_of_a_chunk_counts_again_when_it_can_be_read_again() {
         .expect("one")
         .expect("entry");
     flip(&kept.path(), 1);
-    // The next bad copy starts another round.
-    spoil(&node, 2);
+    // Quarantining another replica triggers a maintenance round.
+    corrupt(&node, 2);
     confirm(other);
-    eventually("it counts again", || {
+    eventually("the restored replica is reported", || {
         meta.with(|state| {
             let aside = state
                 .heartbeats
                 .iter()
-                .position(|beat| !beat.quarantined.is_empty());
+                .position(|heartbeat| !heartbeat.quarantined.is_empty());
             let back = state
                 .heartbeats
                 .iter()
-                .rposition(|beat| beat.added.iter().any(|held| held.chunk_id == lost));
+                .rposition(|heartbeat| heartbeat.added.iter().any(|entry| entry.chunk_id == lost));
             aside.is_some() && back > aside
         })
     })
     .await;
     assert!(node.get(chunk_id(1), 0, 0).await.expect("reads").1 == content(70_000, 1));
-    eventually("the other one is kept", || node.quarantined() == 1).await;
+    eventually("the other replica stays in quarantine", || node.quarantined() == 1).await;
     let chunks = async || {
         node.server
             .node()
-            .on_disk(|engine| engine.usage())
+            .with_engine(|engine| engine.usage())
             .await
             .expect("usage")
             .chunks
     };
-    // A file is gone a moment before it stops counting.
+    // The counter is updated shortly after the file is moved.
     let counted = async {
         while chunks().await != CHUNKS - 1 {
             tokio::task::yield_now().await;
@@ -281,5 +282,5 @@ async fn the_last_copy_of_a_chunk_counts_again_when_it_can_be_read_again() {
     };
     tokio::time::timeout(Duration::from_secs(20), counted)
         .await
-        .expect("the bad copy does not count");
+        .expect("the corrupt replica is not counted");
 }

@@ -14,8 +14,8 @@ use dfs_proto::{
     },
 };
 use dfs_storage::{
-    budget::Budget,
-    replicate::{self, StallRule},
+    budget::MemoryBudget,
+    replicate::{self, StallPolicy},
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ async fn three() -> [TestNode; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_copies_land_and_are_verified() {
+async fn three_replicas_are_stored_and_verified() {
     let [a, b, c] = three().await;
     let forward = [b.forward(), c.forward()];
     for (n, length) in [
@@ -53,11 +53,11 @@ async fn three_copies_land_and_are_verified() {
     {
         let id = chunk_id(n as u64);
         let data = content(length, n as u64);
-        let answer = a.put(id, &data, &forward, 3).await.expect("stored");
-        let mut stored = answer.stored.clone();
+        let response = a.put(id, &data, &forward, 3).await.expect("stored");
+        let mut stored = response.stored.clone();
         stored.sort_unstable();
         assert_eq!(
-            (stored, answer.pending.len(), answer.failed.len()),
+            (stored, response.pending.len(), response.failed.len()),
             (vec![1, 2, 3], 0, 0)
         );
         for node in [&a, &b, &c] {
@@ -87,7 +87,7 @@ async fn three_copies_land_and_are_verified() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_replica_leaves_the_quorum() {
+async fn quorum_tolerates_a_dead_replica() {
     let [a, b, c] = three().await;
     let dead = ForwardTo {
         node_id: 3,
@@ -95,35 +95,35 @@ async fn a_dead_replica_leaves_the_quorum() {
     };
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
-    let answer = a
+    let response = a
         .put(id, &data, &[b.forward(), dead.clone()], 2)
         .await
         .expect("two of three");
-    assert_eq!(answer.stored.len(), 2);
-    eventually("named as unreachable", || {
+    assert_eq!(response.stored.len(), 2);
+    eventually("reported as unreachable", || {
         a.server.node().changes.take_unreachable() == [dfs_common::NodeId(3)]
     })
     .await;
-    // With a quorum of three, the upload fails and the local copy is removed.
+    // With a quorum of three, the upload fails and the local replica is deleted.
     let id = chunk_id(2);
     let dead = ForwardTo { node_id: 4, ..dead };
-    let answer = a
+    let response = a
         .put(id, &data, &[c.forward(), dead], 3)
         .await
-        .expect("an answer");
+        .expect("a response");
     assert!(
-        answer.stored.len() < 3 && failed(&answer) == [4],
-        "{answer:?}"
+        response.stored.len() < 3 && failed(&response) == [4],
+        "{response:?}"
     );
-    eventually("own copy removed", || {
+    eventually("the local replica is deleted", || {
         !a.file(id).exists() && a.tmp_files() == 0
     })
     .await;
 }
 
-/// Nodes that failed to store a copy.
-fn failed(answer: &PutChunkResponse) -> Vec<u32> {
-    let mut nodes: Vec<u32> = answer
+/// Returns the nodes that failed to store a replica.
+fn failed(response: &PutChunkResponse) -> Vec<u32> {
+    let mut nodes: Vec<u32> = response
         .failed
         .iter()
         .map(|failure| failure.node_id)
@@ -132,19 +132,19 @@ fn failed(answer: &PutChunkResponse) -> Vec<u32> {
     nodes
 }
 
-/// The client must not blame the primary for them, or it would send the next chunks to the same hung nodes.
+/// If the client blamed the primary instead, it would send the next chunks to the same hung nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_answer_names_the_replicas_that_hang() {
+async fn response_lists_hung_replicas() {
     let a = TestNode::start(1, &["--stall-timeout", "3s"]).await;
     let [(b, b_task), (c, c_task)] = [stuck_peer(2).await, stuck_peer(3).await];
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
-    let answer = a.put(id, &data, &[b, c], 2).await.expect("an answer");
+    let response = a.put(id, &data, &[b, c], 2).await.expect("a response");
     assert!(
-        answer.stored.len() < 2 && failed(&answer) == [2, 3],
-        "{answer:?}"
+        response.stored.len() < 2 && failed(&response) == [2, 3],
+        "{response:?}"
     );
-    eventually("own copy removed", || {
+    eventually("the local replica is deleted", || {
         !a.file(id).exists() && a.tmp_files() == 0
     })
     .await;
@@ -153,13 +153,13 @@ async fn the_answer_names_the_replicas_that_hang() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hung_replica_holds_nobody_up() {
-    // The hung one is not given up during the test.
+async fn hung_replica_does_not_block_uploads() {
+    // The hung replica does not time out during the test.
     let a = TestNode::start(1, &["--stall-timeout", "10m"]).await;
     let b = TestNode::start(2, &[]).await;
     let (hung, task) = stuck_peer(3).await;
     for n in 0..4 {
-        let answer = a
+        let response = a
             .put(
                 chunk_id(n),
                 &content(4 << 20, n),
@@ -168,25 +168,25 @@ async fn a_hung_replica_holds_nobody_up() {
             )
             .await
             .expect("two of three");
-        assert_eq!((answer.stored.len(), &answer.pending[..]), (2, &[3][..]));
+        assert_eq!((response.stored.len(), &response.pending[..]), (2, &[3][..]));
     }
     task.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hung_replicas_give_back_memory_that_others_wait_for() {
-    // There is memory for two chunks, so the third upload waits until the hung replica of the first one is given up.
-    // This normally takes longer than a request waits for memory, but is faster when others are waiting.
+async fn hung_replicas_release_contended_memory() {
+    // The budget fits two chunks, so the third upload waits for the first one's hung replica to
+    // time out. Only the shorter timeout under contention expires before the wait for memory does.
     let a = TestNode::start(1, &["--memory", "24M", "--stall-timeout", "15s"]).await;
     let b = TestNode::start(2, &[]).await;
     let (hung, task) = stuck_peer(3).await;
     for n in 0..5 {
         let data = content(4 << 20, n);
-        let answer = a
+        let response = a
             .put(chunk_id(n), &data, &[b.forward(), hung.clone()], 2)
             .await
             .expect("two of three");
-        assert_eq!(answer.stored.len(), 2);
+        assert_eq!(response.stored.len(), 2);
     }
     task.abort();
 }
@@ -220,24 +220,24 @@ async fn put_slowly(
             .expect("open");
     }
     sender.end();
-    let mut answer = MessageReader::new(call.await.expect("joins")?);
-    Ok(stream::read_message(&mut answer).await?.expect("an answer"))
+    let mut response = MessageReader::new(call.await.expect("joins")?);
+    Ok(stream::read_message(&mut response).await?.expect("a response"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_links_leave_memory_for_uploads_to_others() {
-    slow_links_leave_memory_to_others("64M").await;
+async fn slow_senders_release_upload_memory() {
+    slow_senders_release_memory("64M").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_links_leave_memory_for_copies_to_others() {
-    slow_links_leave_memory_to_others("128M").await;
+async fn slow_senders_release_replica_memory() {
+    slow_senders_release_memory("128M").await;
 }
 
-/// `memory` is that of the node to which the clients write.
-async fn slow_links_leave_memory_to_others(memory: &str) {
-    // The other node has memory for six copies, which six distant clients occupy for half a minute. What they can spare
-    // is enough for all the others at once, so that nobody waits for a disk.
+/// `memory` is the budget of the primary.
+async fn slow_senders_release_memory(memory: &str) {
+    // The second node has memory for six replicas, which six slow clients occupy for half a minute.
+    // The memory that they release fits all other uploads at once, so none waits for a disk.
     let a = TestNode::start(1, &["--memory", memory, "--stall-timeout", "60s"]).await;
     let b = TestNode::start(2, &["--memory", "64M"]).await;
     let served = CancellationToken::new();
@@ -246,19 +246,19 @@ async fn slow_links_leave_memory_to_others(memory: &str) {
         let header = a.header(chunk_id(n), &data, &[b.forward()], 2);
         tokio::spawn(put_slowly(a.channel(), header, data, served.clone()))
     });
-    eventually("all have begun", || {
+    eventually("all slow uploads have started", || {
         a.tmp_files() == 6 && b.tmp_files() == 6
     })
     .await;
-    // All copies share one connection, which is soon full of these.
+    // All replicas share one connection, which these uploads soon fill.
     let data = [6, 7, 8, 9].map(|n| content(4 << 20, n));
     let forward = [b.forward()];
     let fast = data
         .iter()
         .zip(6..)
         .map(|(data, n)| a.put(chunk_id(n), data, &forward, 2));
-    for answer in futures::future::join_all(fast).await {
-        assert_eq!(answer.expect("memory for it too").stored.len(), 2);
+    for response in futures::future::join_all(fast).await {
+        assert_eq!(response.expect("memory is available").stored.len(), 2);
     }
     served.cancel();
     for upload in slow {
@@ -269,20 +269,20 @@ async fn slow_links_leave_memory_to_others(memory: &str) {
     }
 }
 
-/// This also holds for tiny pieces: while the connection does not accept a piece, it is the receiver's turn.
+/// This includes small pieces: the stall timeout runs whenever the connection applies backpressure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hung_replica_is_given_up_sooner_while_others_wait_for_memory() {
+async fn hung_replica_times_out_sooner_under_memory_contention() {
     let a = TestNode::start(1, &[]).await;
     let data = content(4 << 20, 1);
     for piece in [8 << 10, 64 << 10, 1 << 20] {
         let (hung, task) = hung_peer(3).await;
-        let budget = Arc::new(Budget::new(1));
-        let held = budget.take(1).await.expect("free");
+        let budget = Arc::new(MemoryBudget::new(1));
+        let entry = budget.acquire(1).await.expect("free");
         let waiting = tokio::spawn({
             let budget = budget.clone();
-            async move { budget.take(1).await }
+            async move { budget.acquire(1).await }
         });
-        eventually("somebody waits", || budget.contended()).await;
+        eventually("a request is waiting", || budget.is_contended()).await;
         let header = PutChunkHeader {
             node_id: 3,
             ..a.header(chunk_id(1), &data, &[], 1)
@@ -291,7 +291,7 @@ async fn a_hung_replica_is_given_up_sooner_while_others_wait_for_memory() {
         for start in (0..data.len()).step_by(piece) {
             queue
                 .try_send(vec![data.slice(start..start + piece)])
-                .expect("room for all");
+                .expect("the queue fits all pieces");
         }
         let channel = a
             .server
@@ -299,58 +299,58 @@ async fn a_hung_replica_is_given_up_sooner_while_others_wait_for_memory() {
             .peers
             .get(&hung.address)
             .expect("an address");
-        let rule = StallRule {
-            patience: Duration::from_secs(3600),
+        let rule = StallPolicy {
+            timeout: Duration::from_secs(3600),
             contended: Some((&budget, Duration::from_millis(100))),
         };
         let error = replicate::send(channel, header, batches, rule, |_| ())
             .await
-            .expect_err("nobody answers");
+            .expect_err("the peer never responds");
         assert_eq!(
             error.code,
             ErrorCode::TimedOut,
             "pieces of {piece}: {error}"
         );
-        drop(held);
+        drop(entry);
         waiting.await.expect("joins").expect("granted");
         task.abort();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_own_disk_still_serves_the_quorum() {
+async fn primary_with_full_disk_still_forwards() {
     let a = TestNode::start(1, &["--capacity", "1M", "--reserve", "0"]).await;
     let b = TestNode::start(2, &[]).await;
     let c = TestNode::start(3, &["--capacity", "1M", "--reserve", "0"]).await;
     let data = content(4 << 20, 1);
-    let answer = a
+    let response = a
         .put(chunk_id(1), &data, &[b.forward()], 1)
         .await
-        .expect("one copy");
+        .expect("one replica");
     assert_eq!(
-        (&answer.stored[..], answer.failed[0].node_id),
+        (&response.stored[..], response.failed[0].node_id),
         (&[2][..], 1)
     );
-    assert_eq!(answer.failed[0].code, ErrorCode::NoSpace as u32);
-    let answer = a
+    assert_eq!(response.failed[0].code, ErrorCode::NoSpace as u32);
+    let response = a
         .put(chunk_id(2), &data, &[c.forward()], 1)
         .await
-        .expect("an answer");
+        .expect("a response");
     assert!(
-        answer.stored.is_empty() && failed(&answer) == [1, 3],
-        "{answer:?}"
+        response.stored.is_empty() && failed(&response) == [1, 3],
+        "{response:?}"
     );
     assert!(
-        answer
+        response
             .failed
             .iter()
             .all(|failure| failure.code == ErrorCode::NoSpace as u32),
-        "{answer:?}"
+        "{response:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_aborts_leaves_nothing() {
+async fn aborted_upload_leaves_no_files() {
     let [a, b, c] = three().await;
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
@@ -373,7 +373,7 @@ async fn a_client_that_aborts_leaves_nothing() {
             .send::<PutChunkHeader>(None, data.slice(1 << 20..3 << 20))
             .await
             .expect("open");
-        eventually("in work", || {
+        eventually("all writes have started", || {
             a.tmp_files() + b.tmp_files() + c.tmp_files() == 3
         })
         .await;
@@ -397,7 +397,7 @@ async fn a_client_that_aborts_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_addressees_and_nonsense_are_refused() {
+async fn misdirected_and_invalid_uploads_are_rejected() {
     let [a, b, _] = three().await;
     let id = chunk_id(1);
     let data = content(4 << 20, 1);
@@ -438,19 +438,19 @@ async fn wrong_addressees_and_nonsense_are_refused() {
             .code,
         ErrorCode::InvalidArgument
     );
-    // A replica at a reused address refuses, and the others continue.
+    // A different node at a reused address rejects the replica, and the others continue.
     let mistaken = ForwardTo {
         node_id: 5,
         ..b.forward()
     };
-    let answer = a.put(id, &data, &[mistaken], 1).await.expect("own copy");
+    let response = a.put(id, &data, &[mistaken], 1).await.expect("local replica");
     eventually("refused", || !b.file(id).exists()).await;
-    assert!(answer.stored == [1]);
+    assert!(response.stored == [1]);
     assert_eq!(b.tmp_files(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_chunk_again_is_success_and_another_content_is_not() {
+async fn upload_is_idempotent_and_different_content_is_rejected() {
     let [a, b, c] = three().await;
     let forward = [b.forward(), c.forward()];
     let id = chunk_id(1);
@@ -471,15 +471,15 @@ async fn the_same_chunk_again_is_success_and_another_content_is_not() {
     let error = a
         .put(id, &content(300_000, 2), &forward, 2)
         .await
-        .expect_err("another content");
+        .expect_err("different content");
     assert_eq!(error.code, ErrorCode::AlreadyExists);
-    // A failed repetition must not remove a copy that was acknowledged before.
+    // A failed retry must not delete a replica that was acknowledged earlier.
     let dead = ForwardTo {
         node_id: 9,
         address: NOWHERE.into(),
     };
     assert_eq!(
-        failed(&a.put(id, &data, &[dead], 2).await.expect("an answer")),
+        failed(&a.put(id, &data, &[dead], 2).await.expect("a response")),
         [9],
         "no quorum"
     );
@@ -487,9 +487,9 @@ async fn the_same_chunk_again_is_success_and_another_content_is_not() {
     assert!(a.get(id, 0, 0).await.expect("still there").1 == data);
 }
 
-/// It may be the only copy left, because the node that sent it is gone.
+/// It may be the only replica left, because the sending node has failed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_came_whole_stays_when_its_sender_dies_before_the_end() {
+async fn complete_replica_is_kept_when_sender_dies() {
     let a = TestNode::start(1, &[]).await;
     for (n, length) in [(1, 300_000), (2, 4 << 20)] {
         let id = chunk_id(n);
@@ -501,11 +501,11 @@ async fn a_copy_that_came_whole_stays_when_its_sender_dies_before_the_end() {
             .expect("open");
         let mut channel = a.channel();
         let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
-        let answer = stream::call(&mut channel, request)
+        let response = stream::call(&mut channel, request)
             .await
-            .expect("an answer begins");
-        eventually("all of it is stored", || a.file(id).exists()).await;
-        drop((sender, answer));
+            .expect("response headers");
+        eventually("the replica is stored", || a.file(id).exists()).await;
+        drop((sender, response));
     }
     let TestNode { server, dir, .. } = a;
     server.stop().await;
@@ -518,7 +518,7 @@ async fn a_copy_that_came_whole_stays_when_its_sender_dies_before_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_calls() {
+async fn unary_rpcs() {
     let a = TestNode::start(1, &[]).await;
     let id = chunk_id(1);
     let data = content(1000, 1);
@@ -546,22 +546,22 @@ async fn small_calls() {
         node_id: 1,
     };
     for existed in [true, false] {
-        let answer = control
+        let response = control
             .delete_chunk(delete.clone())
             .await
             .expect("deletes")
             .into_inner();
-        assert_eq!(answer.existed, existed);
+        assert_eq!(response.existed, existed);
     }
-    let difference = a.server.node().changes.difference();
+    let report = a.server.node().changes.next_report();
     assert_eq!(
-        (difference.added.len(), &difference.removed[..]),
+        (report.added.len(), &report.removed[..]),
         (0, &[id][..])
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_of_garbage_gets_an_error() {
+async fn malformed_requests_are_rejected() {
     let a = TestNode::start(1, &[]).await;
     for path in [
         "/dfs.v1.StorageService/PutChunk",

@@ -5,20 +5,20 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
-use dfs_client::transfer::{Cloned, clone_tree};
+use dfs_client::transfer::{CloneStats, clone_tree};
 use dfs_common::{ErrorCode, FileKind};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde_json::json;
 
 use crate::{
-    context::{Context, On, below, cluster_path, parent_and_name},
-    failure::Failure,
-    text::{bytes, escape},
+    context::{Context, PathContext, join_path, cluster_path, parent_and_name},
+    error::CliError,
+    format::{bytes, counted, escape},
 };
 
 /// `dfsctl clone`.
 #[derive(Args, Debug)]
-pub struct Clone {
+pub struct CloneArgs {
     /// Clone directories and everything in them
     #[arg(short, long)]
     pub recursive: bool,
@@ -30,7 +30,7 @@ pub struct Clone {
     pub destination: OsString,
 }
 
-pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
+pub(super) fn clone(context: &Context, args: &CloneArgs) -> Result<(), CliError> {
     let source = cluster_path(&args.source)?;
     let to = cluster_path(&args.destination)?;
     let slash = args.destination.as_bytes().ends_with(b"/");
@@ -38,50 +38,50 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
         true => ProgressBar::new_spinner(),
         false => ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden()),
     };
-    let cloned = context.with_dfs(async |dfs| {
-        let attr = dfs.resolve(&source).await.on("cannot clone", &source)?;
+    let cloned = context.with_client(async |dfs| {
+        let attr = dfs.resolve(&source).await.context("cannot clone", &source)?;
         if attr.kind == FileKind::Directory && !args.recursive {
             let message = format!("cannot clone /{}: it is a directory", escape(&source));
             return Err(
-                Failure::of(ErrorCode::IsDirectory, message).hint("`-r` clones directories")
+                CliError::from_code(ErrorCode::IsDirectory, message).hint("use `-r` to clone a directory")
             );
         }
         let (parent, name, to) = match dfs.resolve(&to).await {
             Ok(directory) if directory.kind == FileKind::Directory => {
                 let (_, name) = parent_and_name(&args.source)?;
-                let to = below(&to, &name);
+                let to = join_path(&to, &name);
                 (directory, name, to)
             }
             Ok(_) => return Err(exists(&to)),
             Err(error) if error.code != ErrorCode::NotFound || slash => {
-                return Err(error).on("cannot clone into", &to);
+                return Err(error).context("cannot clone into", &to);
             }
             Err(_) => {
                 let (parent, name) = parent_and_name(&args.destination)?;
                 (
-                    dfs.resolve(&parent).await.on("cannot find", &parent)?,
+                    dfs.resolve(&parent).await.context("cannot find", &parent)?,
                     name,
                     to.clone(),
                 )
             }
         };
-        let progress = |sum: Cloned| bar.set_message(summary(sum));
+        let progress = |sum: CloneStats| bar.set_message(summary(sum));
         match clone_tree(dfs, &attr, parent.ino, &name, progress).await {
             Err(error) if error.code == ErrorCode::AlreadyExists => Err(exists(&to)),
-            outcome => outcome.on("cannot clone to", &to),
+            outcome => outcome.context("cannot clone to", &to),
         }
     });
     bar.finish_and_clear();
     let sum = cloned?;
     if context.out.json {
-        let Cloned {
+        let CloneStats {
             files,
             directories,
             others,
             shared_bytes,
             copied_bytes,
         } = sum;
-        return context.out.value(&json!({
+        return context.out.print_json(&json!({
             "files": files, "directories": directories, "others": others,
             "shared_bytes": shared_bytes, "copied_bytes": copied_bytes,
         }));
@@ -90,18 +90,18 @@ pub(super) fn clone(context: &Context, args: &Clone) -> Result<(), Failure> {
     Ok(())
 }
 
-fn exists(path: &[u8]) -> Failure {
+fn exists(path: &[u8]) -> CliError {
     let message = format!(
-        "cannot clone to /{}: it exists, and a clone overwrites nothing",
+        "cannot clone to /{}: it already exists",
         escape(path)
     );
-    Failure::of(ErrorCode::AlreadyExists, message).hint("remove it first, or give another name")
+    CliError::from_code(ErrorCode::AlreadyExists, message).hint("remove it first, or choose another name")
 }
 
-fn summary(sum: Cloned) -> String {
-    let mut text = format!("{} files, {} directories", sum.files, sum.directories);
+fn summary(sum: CloneStats) -> String {
+    let mut text = format!("{} and {}", counted(sum.files, "file"), counted(sum.directories, "directory"));
     if sum.others > 0 {
-        text.push_str(&format!(", {} links and nodes", sum.others));
+        text.push_str(&format!(", plus {}", counted(sum.others, "special file")));
     }
     text.push_str(&format!("; {} shared", bytes(sum.shared_bytes)));
     if sum.copied_bytes > 0 {

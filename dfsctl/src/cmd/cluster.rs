@@ -1,31 +1,31 @@
-//! Overview of the cluster: `status`, `nodes`, `df`.
+//! Cluster overview: `status`, `node list` and `df`.
 //!
-//! JSON: `status` prints [`crate::health::Status`]; `nodes` prints the array of its `nodes`; `df` prints
-//! `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes, inodes}`. All sizes include every copy,
-//! except `storable_bytes`.
+//! JSON: `status` prints [`crate::health::ClusterStatus`]; `node list` prints the array of its `nodes`;
+//! `df` prints `{capacity_bytes, used_bytes, available_bytes, replication, storable_bytes,
+//! inodes}`. All sizes count every replica, except `storable_bytes`.
 
 use std::time::Duration;
 
 use clap::Args;
-use dfs_client::Dfs;
+use dfs_client::Client;
 use dfs_proto::v1::MetaStatusResponse;
 use futures::future::join_all;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::meta::{Answer, ask};
+use super::meta::{MetaProbe, probe_all};
 use crate::{
     context::Context,
-    exit::Exit,
-    failure::Failure,
-    health::{Member, Node, Status, seconds},
-    text::{Align, Table, bytes, escape, percent},
+    exit::ExitStatus,
+    error::CliError,
+    health::{MetaNodeStatus, StorageNodeStatus, ClusterStatus, seconds},
+    format::{Align, Table, bytes, escape, percent},
 };
 
-/// Longest time that `status` waits for a leader. An election takes less than 2 s, so a longer wait means that
-/// something is wrong and the user should see it.
+/// How long `status` waits for a leader. An election takes less than 2 s, so a longer wait
+/// indicates a problem that the user should see.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time that `status` waits for what metadata nodes tell about their disks.
+/// How long `status` waits for the metadata nodes to report their disk usage.
 const DISKS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `dfsctl status`.
@@ -53,33 +53,33 @@ pub struct NodesArgs {}
 pub struct DfArgs {}
 
 /// # Errors
-/// Also returned if the cluster is not healthy, because the exit code depends on it.
-pub(super) fn status(context: &Context) -> Result<(), Failure> {
-    let (status, failure) = context.with_dfs(async |dfs| match ask_leader(dfs).await {
+/// Also fails if the cluster is not healthy, which sets the exit code.
+pub(super) fn status(context: &Context) -> Result<(), CliError> {
+    let (status, failure) = context.with_client(async |dfs| match query_leader(dfs).await {
         Ok(mut status) => {
             let members = status.meta.members.iter().filter(|member| member.reachable);
             let addresses: Vec<String> = members.map(|member| member.address.clone()).collect();
             let asked = addresses
                 .iter()
                 .map(|address| timeout(DISKS_TIMEOUT, dfs.meta_status(address)));
-            // Without an answer, only the figures of the disks are missing.
+            // A node that does not respond only lacks disk stats.
             let answers: Vec<_> = join_all(asked)
                 .await
                 .into_iter()
                 .flatten()
                 .flatten()
                 .collect();
-            status.note_disks(&answers);
+            status.record_disk_usage(&answers);
             Ok((status, None))
         }
-        Err(failure) if failure.exit == Exit::Unreachable => Ok((
-            Status::without_leader(ask_members(dfs, &context.global.client.meta).await),
+        Err(failure) if failure.exit == ExitStatus::Unreachable => Ok((
+            ClusterStatus::without_leader(query_members(dfs, &context.global.client.meta).await),
             Some(failure),
         )),
         Err(failure) => Err(failure),
     })?;
     if context.out.json {
-        context.out.value(&status)?;
+        context.out.print_json(&status)?;
     } else {
         context.out.lines(&status_lines(&status))?;
     }
@@ -88,26 +88,26 @@ pub(super) fn status(context: &Context) -> Result<(), Failure> {
         None if status.healthy => Ok(()),
         None => {
             let message = format!("the cluster is not healthy: {}", status.problems.join("; "));
-            Err(Failure::unhealthy(message).hint(status.next_step()))
+            Err(CliError::unhealthy(message).hint(status.next_step()))
         }
     }
 }
 
 /// The leader's status, or an error after [`LEADER_TIMEOUT`].
-async fn ask_leader(dfs: &Dfs) -> Result<Status, Failure> {
+async fn query_leader(dfs: &Client) -> Result<ClusterStatus, CliError> {
     match timeout(LEADER_TIMEOUT, dfs.cluster_status()).await {
-        Ok(answer) => Ok(Status::new(answer?)),
-        Err(_) => Err(Failure::unreachable(format!(
-            "no metadata leader answered within {} s",
+        Ok(answer) => Ok(ClusterStatus::new(answer?)),
+        Err(_) => Err(CliError::unreachable(format!(
+            "no metadata leader responded within {} s",
             LEADER_TIMEOUT.as_secs()
         ))),
     }
 }
 
-/// Asks each given metadata node for its state. Used when there is no leader.
-async fn ask_members(dfs: &Dfs, addresses: &[String]) -> Vec<Member> {
-    let answers = ask(dfs, addresses).await.into_iter();
-    let member = |answer: Answer| {
+/// Queries each metadata node directly. Used when there is no leader.
+async fn query_members(dfs: &Client, addresses: &[String]) -> Vec<MetaNodeStatus> {
+    let answers = probe_all(dfs, addresses).await.into_iter();
+    let member = |answer: MetaProbe| {
         let address = answer.address;
         let answer = answer.result.ok();
         let reachable = answer.is_some();
@@ -116,13 +116,14 @@ async fn ask_members(dfs: &Dfs, addresses: &[String]) -> Vec<Member> {
             role: "unknown".into(),
             ..MetaStatusResponse::default()
         });
-        // The node led last and has not learned yet that it lost the majority or that there is a new leader.
+        // A former leader that has not yet noticed the loss of its quorum or the election of a
+        // successor.
         let role = if answer.role == "leader" {
             "isolated".into()
         } else {
             answer.role.clone()
         };
-        let mut member = Member {
+        let mut member = MetaNodeStatus {
             reachable,
             role,
             raft_id: answer.raft_id,
@@ -133,18 +134,18 @@ async fn ask_members(dfs: &Dfs, addresses: &[String]) -> Vec<Member> {
             disk_free_bytes: None,
             disk_bytes: None,
         };
-        member.note_disk(&answer);
+        member.record_disk_usage(&answer);
         member
     };
     answers.map(member).collect()
 }
 
-fn status_lines(status: &Status) -> Vec<String> {
+fn status_lines(status: &ClusterStatus) -> Vec<String> {
     let mut lines = status.summary();
     lines.push(String::new());
     let mut facts = Table::bare(&[Align::Left, Align::Left]);
     status
-        .facts()
+        .details()
         .into_iter()
         .for_each(|(subject, words)| facts.row(vec![subject.into(), words]));
     lines.extend(facts.lines());
@@ -173,7 +174,7 @@ fn status_lines(status: &Status) -> Vec<String> {
     lines
 }
 
-fn node_lines(nodes: &[Node]) -> Vec<String> {
+fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
         ("ID", Align::Right),
@@ -184,7 +185,7 @@ fn node_lines(nodes: &[Node]) -> Vec<String> {
         ("CAPACITY", Align::Right),
         ("%", Align::Right),
         ("CHUNKS", Align::Right),
-        ("SILENT", Align::Right),
+        ("LAST SEEN", Align::Right),
         ("IF IT FAILS", Align::Left),
     ]);
     for node in nodes {
@@ -193,22 +194,22 @@ fn node_lines(nodes: &[Node]) -> Vec<String> {
             node.id.to_string(),
             escape(node.address.as_bytes()),
             escape(node.rack.as_bytes()),
-            node.state_words(),
+            node.state_label(),
             bytes(node.used_bytes),
             bytes(node.capacity_bytes),
             percent(node.used_bytes, node.capacity_bytes).to_string(),
             node.chunk_count.to_string(),
-            seconds(node.silent_ms),
-            node.cost(),
+            seconds(node.last_seen_ms),
+            node.describe_failure_impact(),
         ]);
     }
     table.lines()
 }
 
-pub(super) fn nodes(context: &Context) -> Result<(), Failure> {
-    let status = context.with_dfs(async |dfs| Ok(Status::new(dfs.cluster_status().await?)))?;
+pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
+    let status = context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?)))?;
     if context.out.json {
-        return context.out.value(&status.nodes);
+        return context.out.print_json(&status.nodes);
     }
     let mut lines = node_lines(&status.nodes);
     // A single working disk would only repeat the line of its node.
@@ -223,7 +224,7 @@ pub(super) fn nodes(context: &Context) -> Result<(), Failure> {
     context.out.lines(&lines)
 }
 
-fn disk_lines(nodes: &[Node]) -> Vec<String> {
+fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
         ("DISK", Align::Left),
@@ -246,7 +247,7 @@ fn disk_lines(nodes: &[Node]) -> Vec<String> {
                 if disk.failed {
                     format!("FAILED: {reason}")
                 } else {
-                    "works".into()
+                    "ok".into()
                 },
             ]);
         }
@@ -254,11 +255,11 @@ fn disk_lines(nodes: &[Node]) -> Vec<String> {
     table.lines()
 }
 
-pub(super) fn df(context: &Context) -> Result<(), Failure> {
-    let space = context.with_dfs(async |dfs| Ok(dfs.statfs().await?))?;
+pub(super) fn df(context: &Context) -> Result<(), CliError> {
+    let space = context.with_client(async |dfs| Ok(dfs.statfs().await?))?;
     let storable = space.available_bytes / u64::from(space.replication.max(1));
     if context.out.json {
-        return context.out.value(&json!({
+        return context.out.print_json(&json!({
             "capacity_bytes": space.capacity_bytes,
             "used_bytes": space.used_bytes,
             "available_bytes": space.available_bytes,
@@ -272,7 +273,7 @@ pub(super) fn df(context: &Context) -> Result<(), Failure> {
         ("USED", Align::Right),
         ("AVAILABLE", Align::Right),
         ("USE%", Align::Right),
-        ("COPIES", Align::Right),
+        ("REPLICAS", Align::Right),
         ("STORABLE", Align::Right),
         ("INODES", Align::Right),
     ]);

@@ -1,27 +1,29 @@
-//! `dev`: a whole cluster of real processes on this machine, below one directory.
+//! `dev`: runs a complete cluster on this machine, below one directory.
 //!
 //! ```text
-//! DIR/cluster.json      what the cluster consists of: names, ports, options (`plan`)
+//! DIR/cluster.json      names, ports and options of the processes
 //! DIR/env               environment variables, to be sourced by a shell
 //! DIR/data/NAME/        data directory of each process
 //! DIR/log/NAME.log      its standard output and error, appended
-//! DIR/run/NAME.pid      its pid, and nothing else
-//! DIR/LOCK              held by a dfsctl that makes changes
+//! DIR/run/NAME.pid      its pid
+//! DIR/LOCK              locked while a dfsctl changes the cluster
 //! ```
 //!
-//! The processes outlive dfsctl, and nothing monitors them, so the recorded state is only a hint. The actual state
-//! comes from `/proc` (`process`), from the kernel's mount table (`mounts`) and from the cluster itself (`probe`).
+//! The processes outlive dfsctl and are not supervised, so the recorded state is only a hint. The
+//! actual state comes from `/proc` (`process`), the kernel's mount table (`mounts`) and the cluster
+//! itself (`probe`).
 //!
-//! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount: {path, mounted,
-//! answers} or null, processes: [{name, state, pid, address, resident_bytes, log}]}`; the state of a process is
-//! `running`, `paused` or `dead`. `start`, `stop`, `kill`, `pause` and `resume` print the one process in that form.
+//! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount:
+//! {path, mounted, responding} or null, processes: [{name, state, pid, address, resident_bytes,
+//! log}]}`, where `state` is `running`, `paused` or `dead`. `start`, `stop`, `kill`, `pause` and
+//! `resume` print one element of `processes`.
 
 mod down;
-mod home;
+mod layout;
 mod launch;
 mod mounts;
-mod one;
-mod plan;
+mod process_cmd;
+mod spec;
 mod ports;
 mod probe;
 mod process;
@@ -33,43 +35,43 @@ pub(in crate::cmd) use process::find_program;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use dfs_common::units::{ByteSize, Span};
+use dfs_common::units::{ByteSize, HumanDuration};
 
-pub use self::plan::{Name, ParseNameError};
-use crate::{context::Context, failure::Failure};
+pub use self::spec::{ProcessName, ParseNameError};
+use crate::{context::Context, error::CliError};
 
 /// `dfsctl dev`.
 #[derive(Args, Debug)]
-pub struct Dev {
-    /// What to do.
+pub struct DevArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: DevVerb,
+    pub verb: DevCommand,
 }
 
-/// What to do with a local cluster.
+/// Subcommands of `dfsctl dev`.
 #[derive(Subcommand, Debug)]
-pub enum DevVerb {
+pub enum DevCommand {
     /// Start all processes that are not running, and wait until the cluster is ready
-    Up(Box<Up>),
+    Up(Box<UpArgs>),
     /// Show the processes; exit code 5 if any is not running
-    Status(Where),
+    Status(ClusterDirArgs),
     /// Stop all processes; the data is kept
-    Down(Where),
-    /// Start one process and wait until it answers
-    Start(One),
-    /// Stop one process cleanly
-    Stop(One),
-    /// Kill one process
-    Kill(One),
-    /// Freeze one process
-    Pause(One),
-    /// Resume a frozen process
-    Resume(One),
+    Down(ClusterDirArgs),
+    /// Start one process and wait until it responds
+    Start(ProcessArgs),
+    /// Stop one process gracefully (SIGTERM)
+    Stop(ProcessArgs),
+    /// Kill one process (SIGKILL)
+    Kill(ProcessArgs),
+    /// Pause one process (SIGSTOP)
+    Pause(ProcessArgs),
+    /// Resume a paused process (SIGCONT)
+    Resume(ProcessArgs),
 }
 
-/// Where the cluster is.
+/// Selects a local cluster.
 #[derive(Args, Clone, Debug)]
-pub struct Where {
+pub struct ClusterDirArgs {
     /// Directory of the cluster
     #[arg(
         long,
@@ -80,51 +82,51 @@ pub struct Where {
     pub dir: PathBuf,
 }
 
-/// One process of the cluster.
+/// Selects one process of a local cluster.
 #[derive(Args, Debug)]
-pub struct One {
+pub struct ProcessArgs {
     /// The cluster.
     #[command(flatten)]
-    pub place: Where,
+    pub cluster: ClusterDirArgs,
     /// meta-N, storage-N or mount
     #[arg(value_name = "NAME")]
-    pub name: Name,
+    pub name: ProcessName,
 }
 
 /// `dfsctl dev up`.
 #[derive(Args, Debug)]
-pub struct Up {
+pub struct UpArgs {
     /// The cluster.
     #[command(flatten)]
-    pub place: Where,
-    /// Metadata nodes [default: 1, or as when the cluster was created]
+    pub cluster: ClusterDirArgs,
+    /// Number of metadata nodes [default: 1]
     #[arg(short = 'm', long, value_name = "M", value_parser = clap::value_parser!(u32).range(1..=9))]
     pub meta_nodes: Option<u32>,
-    /// Storage nodes [default: 3, or as when the cluster was created]
+    /// Number of storage nodes [default: 3]
     #[arg(short = 's', long, value_name = "S", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub storage_nodes: Option<u32>,
-    /// Data directories of each storage node [default: 1, or as when the cluster was created]
+    /// Data directories per storage node [default: 1]
     #[arg(long, value_name = "D", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub disks: Option<u32>,
-    /// Mount the cluster at PATH [default: no mount, or as before]
+    /// Mount the cluster at PATH
     #[arg(long, value_name = "PATH")]
     pub mount: Option<PathBuf>,
     /// Forget an earlier --mount
     #[arg(long, conflicts_with = "mount")]
     pub no_mount: bool,
-    /// Copies of each chunk; at most S [default: 3, or as when the cluster was created]
+    /// Replication factor, at most S [default: 3]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: Option<u32>,
-    /// Time between heartbeats of storage nodes
+    /// Heartbeat interval of the storage nodes
     #[arg(long, value_name = "TIME")]
-    pub heartbeat: Option<Span>,
-    /// Silence after which a storage node is suspect
+    pub heartbeat: Option<HumanDuration>,
+    /// Time without a heartbeat until a storage node is suspect
     #[arg(long, value_name = "TIME")]
-    pub suspect: Option<Span>,
-    /// Silence after which a storage node is dead
+    pub suspect: Option<HumanDuration>,
+    /// Time without a heartbeat until a storage node is dead
     #[arg(long, value_name = "TIME")]
-    pub dead: Option<Span>,
-    /// Bytes that each storage node may use
+    pub dead: Option<HumanDuration>,
+    /// Capacity of each storage node
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
     /// Extra argument for each dfs-meta; may be repeated
@@ -136,20 +138,20 @@ pub struct Up {
     /// Extra mount option (-o); may be repeated
     #[arg(long, value_name = "OPT")]
     pub mount_opt: Vec<String>,
-    /// How long to wait for the cluster to become ready
+    /// How long to wait for the cluster
     #[arg(long, value_name = "TIME", default_value = "60s")]
-    pub ready_timeout: Span,
+    pub ready_timeout: HumanDuration,
 }
 
-pub(super) fn run(context: &Context, args: Dev) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: DevArgs) -> Result<(), CliError> {
     match args.verb {
-        DevVerb::Up(args) => up::run(context, &args),
-        DevVerb::Status(place) => status::run(context, &place),
-        DevVerb::Down(place) => down::run(context, &place),
-        DevVerb::Start(one) => one::start(context, &one),
-        DevVerb::Stop(one) => one::stop(context, &one),
-        DevVerb::Kill(one) => one::kill(context, &one),
-        DevVerb::Pause(one) => one::pause(context, &one),
-        DevVerb::Resume(one) => one::resume(context, &one),
+        DevCommand::Up(args) => up::run(context, &args),
+        DevCommand::Status(cluster) => status::run(context, &cluster),
+        DevCommand::Down(cluster) => down::run(context, &cluster),
+        DevCommand::Start(one) => process_cmd::start(context, &one),
+        DevCommand::Stop(one) => process_cmd::stop(context, &one),
+        DevCommand::Kill(one) => process_cmd::kill(context, &one),
+        DevCommand::Pause(one) => process_cmd::pause(context, &one),
+        DevCommand::Resume(one) => process_cmd::resume(context, &one),
     }
 }

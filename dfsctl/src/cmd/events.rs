@@ -1,29 +1,30 @@
-//! `events`: shows what happened in the cluster.
+//! `events`: prints the event log of the cluster.
 //!
-//! JSON: an array of `{number, time, time_ns, kind, severity, text, fields}`, oldest first; with `--follow`, one such
-//! object per line. `fields` is an object whose keys depend on the kind; `severity` is `info`, `warning` or `error`.
+//! JSON: an array of `{number, time, time_ns, kind, severity, text, fields}`, oldest first; with
+//! `--follow`, one such object per line. `fields` is an object whose keys depend on the kind;
+//! `severity` is `info`, `warning` or `error`.
 
 use std::{str::FromStr, time::Duration};
 
 use clap::Args;
-use dfs_client::Dfs;
-use dfs_common::units::Span;
+use dfs_client::Client;
+use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{Event, ListEventsRequest, Severity, event_field::Value as FieldValue};
 use serde_json::{Value, json};
 
 use super::trash::before_now;
 use crate::{
     context::Context,
-    exit::Exit,
-    failure::Failure,
-    text::{escape, parse_utc, utc},
+    exit::ExitStatus,
+    error::CliError,
+    format::{escape, parse_utc, format_utc},
 };
 
-/// Longest time that a request waits for the next event.
+/// Maximum duration of one long poll.
 const EVENT_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Pause before the next request if no leader answers.
+/// Delay before a retry if no leader responds.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Most events in a response.
+/// Maximum number of events in a response.
 const PAGE: u32 = 1000;
 
 /// `dfsctl events`.
@@ -34,52 +35,52 @@ Show what happened to nodes, copies, repairs and settings
 The metadata nodes keep the newest events, at most 4096; they are printed oldest first. Times are UTC by the leader's
 clock. Progress is summarized: one event covers all chunks with the same number of copies left that were repaired within
 some seconds.")]
-pub struct Events {
+pub struct EventsArgs {
     /// Keep printing new events until interrupted
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events since then: a duration such as 10m, or a time such as 2026-01-31T12:34 (UTC)
+    /// Only events since TIME: a duration (10m) or a UTC time (2026-01-31T12:34)
     #[arg(long, value_name = "TIME")]
-    pub since: Option<Since>,
+    pub since: Option<StartTime>,
     /// Only these kinds, for example node-state,repair-progress
     #[arg(long, value_name = "KIND", value_delimiter = ',')]
     pub kind: Vec<String>,
-    /// Show only the newest COUNT events; 0 for all that are kept [default: 100; all with --since]
+    /// Show the newest COUNT events, 0 for all [default: 100; all with --since]
     #[arg(short = 'n', long, value_name = "COUNT")]
     pub limit: Option<u32>,
 }
 
 /// A point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Since {
+pub enum StartTime {
     /// A duration before now.
     Ago(Duration),
     /// Nanoseconds since the Unix epoch.
     At(i64),
 }
 
-impl FromStr for Since {
+impl FromStr for StartTime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(at) = parse_utc(text) {
             return Ok(Self::At(at));
         }
-        let span = text.parse::<Span>();
+        let span = text.parse::<HumanDuration>();
         span.map(|span| Self::Ago(span.0))
             .map_err(|_| "neither a span like 10m nor a time like 2026-01-31T12:34".into())
     }
 }
 
-pub(super) fn run(context: &Context, args: &Events) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> {
     let limit = args
         .limit
         .unwrap_or(if args.since.is_some() { 0 } else { 100 });
-    context.with_dfs(async |dfs| {
+    context.with_client(async |dfs| {
         let since_ns = match args.since {
             None => 0,
-            Some(Since::At(at_ns)) => at_ns,
-            Some(Since::Ago(span)) => before_now(dfs, span).await?,
+            Some(StartTime::At(at_ns)) => at_ns,
+            Some(StartTime::Ago(span)) => before_now(dfs, span).await?,
         };
         let ask = |after, newest, limit| ListEventsRequest {
             after,
@@ -123,27 +124,27 @@ pub(super) fn run(context: &Context, args: &Events) -> Result<(), Failure> {
 
 async fn follow(
     context: &Context,
-    dfs: &Dfs,
+    dfs: &Client,
     mut request: ListEventsRequest,
-) -> Result<(), Failure> {
-    // The leader must answer before the call times out.
+) -> Result<(), CliError> {
+    // The long poll must end before the RPC times out.
     let wait = EVENT_WAIT_MAX.min(dfs.options().rpc_timeout / 2);
     request.wait_ms = u64::try_from(wait.as_millis()).unwrap_or(1000);
-    let mut is_cut_off = false;
+    let mut is_disconnected = false;
     loop {
         match dfs
             .list_events(request.clone())
             .await
-            .map_err(Failure::from)
+            .map_err(CliError::from)
         {
             Ok(page) => {
-                if is_cut_off {
-                    context.out.note("a metadata leader answers again");
-                    is_cut_off = false;
+                if is_disconnected {
+                    context.out.note("the metadata leader is responding again");
+                    is_disconnected = false;
                 }
                 if page.oldest > request.after + 1 && request.after > 0 {
                     context.out.warn(format!(
-                        "events {} to {} are gone",
+                        "events {} to {} have expired",
                         request.after + 1,
                         page.oldest - 1
                     ));
@@ -151,11 +152,11 @@ async fn follow(
                 request.after = page.next;
                 print(context, true, &page.events)?;
             }
-            // Keeps trying: events matter most while the cluster is in trouble.
-            Err(failure) if failure.exit == Exit::Unreachable => {
-                if !is_cut_off {
+            // Keep retrying: events matter most during an outage.
+            Err(failure) if failure.exit == ExitStatus::Unreachable => {
+                if !is_disconnected {
                     context.out.warn(format!("{failure}; waiting for a leader"));
-                    is_cut_off = true;
+                    is_disconnected = true;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -164,7 +165,7 @@ async fn follow(
     }
 }
 
-fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), Failure> {
+fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), CliError> {
     if !context.out.json {
         return context
             .out
@@ -173,11 +174,11 @@ fn print(context: &Context, is_stream: bool, events: &[Event]) -> Result<(), Fai
     if is_stream {
         return events
             .iter()
-            .try_for_each(|event| context.out.value(&event_json(event)));
+            .try_for_each(|event| context.out.print_json(&event_json(event)));
     }
     context
         .out
-        .value(&events.iter().map(event_json).collect::<Vec<_>>())
+        .print_json(&events.iter().map(event_json).collect::<Vec<_>>())
 }
 
 fn severity(event: &Event) -> &'static str {
@@ -198,13 +199,12 @@ fn line(event: &Event) -> String {
     let words = escape(event.text.as_bytes());
     format!(
         "{:>5}  {}.{millis:03}  {mark} {:<18}  {words}",
-        event.number,
-        utc(event.time_ns),
+        event.seq,
+        format_utc(event.time_ns),
         event.kind
     )
 }
 
-/// An event as JSON.
 fn event_json(event: &Event) -> Value {
     let field = |field: &dfs_proto::v1::EventField| {
         let value = match &field.value {
@@ -215,8 +215,8 @@ fn event_json(event: &Event) -> Value {
         (field.key.clone(), value)
     };
     json!({
-        "number": event.number,
-        "time": format!("{}Z", utc(event.time_ns).replace(' ', "T")),
+        "number": event.seq,
+        "time": format!("{}Z", format_utc(event.time_ns).replace(' ', "T")),
         "time_ns": event.time_ns,
         "kind": event.kind,
         "severity": severity(event),
@@ -230,9 +230,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_span_or_a_time() {
-        assert_eq!("10m".parse(), Ok(Since::Ago(Duration::from_secs(600))));
-        assert_eq!("1970-01-01T00:01".parse(), Ok(Since::At(60_000_000_000)));
-        assert!("yesterday".parse::<Since>().is_err());
+    fn since_accepts_duration_or_timestamp() {
+        assert_eq!("10m".parse(), Ok(StartTime::Ago(Duration::from_secs(600))));
+        assert_eq!("1970-01-01T00:01".parse(), Ok(StartTime::At(60_000_000_000)));
+        assert!("yesterday".parse::<StartTime>().is_err());
     }
 }

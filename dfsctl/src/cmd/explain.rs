@@ -1,42 +1,44 @@
-//! `explain`: tells why a file is slow or unavailable, and what to do about it.
+//! `explain`: diagnoses why a file is slow or unavailable, and suggests what to do.
 //!
-//! JSON: `{path, ino, kind, size, nlink, file_id, verdict, reasons, advice, chunks, holes, writers: [{client, session,
-//! opened_ns, publications, chunks}], readers: [{client, session}], earlier: [{file_id, size, reason, at_ns,
-//! expires_ns, readers}], nodes: [{node, state, silent_ms, copies, answer_ms, read_ms, verified_ns}], not_asked,
-//! findings: [{index, chunk, standing, good, missing, corrupt, not_asked, unrecorded}], layout: [{index, chunk, length,
-//! nodes}]}`. `layout` is present only with `--chunks`. For a chunk id, the output is the same object as in
+//! JSON: `{path, ino, kind, size, nlink, file_id, verdict, reasons, advice, chunks, holes, writers:
+//! [{client, session, opened_ns, commits, chunks}], readers: [{client, session}], earlier:
+//! [{file_id, size, reason, at_ns, expires_ns, readers}], nodes: [{node, state, last_seen_ms,
+//! replicas, response_ms, read_ms, verified_ns}], unreachable, findings: [{index, chunk, health,
+//! good, missing, corrupt, unreachable, unrecorded}], layout: [{index, chunk, length, nodes}]}`.
+//! `layout` is present only with `--chunks`. For a chunk id, the output is the same object as in
 //! `repair queue`.
 //!
-//! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns` is the time since
-//! which all copies on the node are known to be intact; it is `null` if the scrub has not reached all of them yet.
+//! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
+//! is the time since which all replicas on the node are known to be intact, or `null` if the
+//! scrubber has not reached all of them yet.
 
 use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 
 use clap::Args;
 use dfs_client::{
-    Dfs,
-    fsck::{ChunkHealth, Finding, Fsck as Check, Subject},
+    Client,
+    fsck::{ChunkHealth, ChunkFinding, Fsck as Check, FsckTarget},
 };
 use dfs_common::{Attr, ChunkId, ChunkRef, FileId, FileKind, Layout, NodeId};
 use dfs_proto::v1::{FileReader, FileWriter, TrashEntry};
 use serde_json::{Map, Value, json};
 
 use super::{
-    fsck::{Total, copies_word, finding_json, finding_words, not_asked_json},
+    fsck::{FsckTotals, replica_noun, finding_json, describe_finding, unreachable_json},
     repair, trash,
 };
 use crate::{
-    context::{Context, On, cluster_path},
-    failure::Failure,
-    health::{Node, Status, seconds},
-    text::{Align, Table, bytes, counted, escape, hex, json_name, utc},
+    context::{Context, PathContext, cluster_path},
+    error::CliError,
+    health::{StorageNodeStatus, ClusterStatus, seconds},
+    format::{Align, Table, bytes, counted, counted_is, escape, hex, json_name, format_utc},
 };
 
-/// A node that takes longer to list its copies or to send a block delays readers.
+/// A node that takes longer to list its replicas or to send a block is reported as slow.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
-/// Most earlier versions to examine, newest first.
+/// Maximum number of earlier versions to examine, newest first.
 const EARLIER_MAX: usize = 100;
-/// Most earlier versions to print as text.
+/// Maximum number of earlier versions to print as text.
 const EARLIER_SHOWN: usize = 10;
 
 /// `dfsctl explain`.
@@ -54,20 +56,20 @@ Exit codes:
   6  no metadata leader answers
   7  some chunks have no good copy
   8  some chunks have copies only on nodes that could not be asked")]
-pub struct Explain {
-    /// File, or the id of a chunk
+pub struct ExplainArgs {
+    /// File path or chunk id
     #[arg(value_name = "PATH")]
     pub path: OsString,
     /// Also list every chunk with its nodes
     #[arg(long)]
     pub chunks: bool,
-    /// Make the storage nodes read every byte
+    /// Make the storage nodes read and verify every byte
     #[arg(long)]
     pub verify: bool,
 }
 
-/// Everything known about a file.
-struct Picture {
+/// The diagnosis of a file.
+struct FileDiagnosis {
     path: Vec<u8>,
     attr: Attr,
     layout: Option<Layout>,
@@ -76,32 +78,32 @@ struct Picture {
     readers: Vec<FileReader>,
     /// Versions of this path and of this file in the trash, newest first.
     earlier: Vec<TrashEntry>,
-    nodes: Vec<Holder>,
-    total: Total,
+    nodes: Vec<ReplicaNode>,
+    total: FsckTotals,
     verdict: &'static str,
     reasons: Vec<String>,
     advice: Vec<String>,
 }
 
-/// A node that holds copies of the file.
-struct Holder {
-    node: Node,
-    copies: u64,
-    answer: Option<Duration>,
+/// A node that stores replicas of the file.
+struct ReplicaNode {
+    node: StorageNodeStatus,
+    replicas: u64,
+    response_time: Option<Duration>,
     /// Time to send one block.
-    read: Option<Duration>,
-    /// Since when all copies on this node are known to be intact.
+    read_time: Option<Duration>,
+    /// Time since which all replicas on this node are known to be intact.
     verified_ns: Option<i64>,
 }
 
-impl Holder {
+impl ReplicaNode {
     /// For a slow node: which operation was slow, and the probable cause.
     fn slowness(&self) -> String {
         let name = &self.node.name;
-        match (self.answer, self.read) {
+        match (self.response_time, self.read_time) {
             (Some(answer), _) if answer > SLOW_THRESHOLD => {
                 format!(
-                    "{name} took {} ms to answer: it or its network is busy",
+                    "{name} took {} ms to respond: the node or its network is busy",
                     answer.as_millis()
                 )
             }
@@ -113,7 +115,7 @@ impl Holder {
     }
 }
 
-pub(super) fn run(context: &Context, args: &Explain) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &ExplainArgs) -> Result<(), CliError> {
     if let Some(chunk) = args
         .path
         .to_str()
@@ -122,47 +124,47 @@ pub(super) fn run(context: &Context, args: &Explain) -> Result<(), Failure> {
         return explain_chunk(context, chunk);
     }
     let path = cluster_path(&args.path)?;
-    context.with_dfs(async |dfs| {
-        let attr = dfs.resolve(&path).await.on("cannot explain", &path)?;
+    context.with_client(async |dfs| {
+        let attr = dfs.resolve(&path).await.context("cannot explain", &path)?;
         let check = Check::new(dfs, args.verify).await?;
-        let picture = Picture::gather(dfs, path.clone(), attr, &check).await?;
+        let diagnosis = FileDiagnosis::gather(dfs, path.clone(), attr, &check).await?;
         if context.out.json {
-            let mut json = picture.json(&check);
+            let mut json = diagnosis.json(&check);
             if args.chunks {
-                json["layout"] = picture.layout_json();
+                json["layout"] = diagnosis.layout_json();
             }
-            context.out.value(&json)?;
+            context.out.print_json(&json)?;
         } else {
-            context.out.lines(&picture.lines(&check))?;
+            context.out.lines(&diagnosis.lines(&check))?;
             if args.chunks {
-                context.out.lines(&picture.chunk_lines())?;
+                context.out.lines(&diagnosis.chunk_lines())?;
             }
         }
-        let not_well = picture
+        let problem = diagnosis
             .reasons
             .first()
-            .filter(|_| picture.verdict == "at-risk" || picture.verdict == "slow");
-        picture.total.verdict(&check)?;
-        match not_well {
-            Some(reason) => Err(Failure::unhealthy(reason)),
+            .filter(|_| diagnosis.verdict == "at-risk" || diagnosis.verdict == "slow");
+        diagnosis.total.verdict(&check)?;
+        match problem {
+            Some(reason) => Err(CliError::unhealthy(reason)),
             None => Ok(()),
         }
     })
 }
 
-fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), Failure> {
-    let (found, names) = context.with_dfs(async |dfs| {
+fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), CliError> {
+    let (found, names) = context.with_client(async |dfs| {
         Ok((
             dfs.find_chunks(&[chunk]).await?,
-            repair::Names::ask(dfs).await?,
+            repair::NodeNames::fetch(dfs).await?,
         ))
     })?;
     let Some(known) = found.chunks.first() else {
-        return Err(Failure::not_found(format!("no file has a chunk {chunk}"))
-            .hint("it may have been deleted with its file; `dfsctl events` tells what happened to its copies"));
+        return Err(CliError::not_found(format!("no file has a chunk {chunk}"))
+            .hint("it may have been deleted with its file; see `dfsctl events`"));
     };
     if context.out.json {
-        return context.out.value(&repair::chunk_json(known));
+        return context.out.print_json(&repair::chunk_json(known));
     }
     context
         .out
@@ -171,14 +173,14 @@ fn explain_chunk(context: &Context, chunk: ChunkId) -> Result<(), Failure> {
     if !path.is_empty() {
         context
             .out
-            .note(format!("`dfsctl explain {path}` shows more about the file"));
-    } else if found.more_paths {
+            .note(format!("run `dfsctl explain {path}` for details about the file"));
+    } else if found.paths_incomplete {
         context.out.note(repair::MORE_PATHS);
     }
     Ok(())
 }
 
-impl Picture {
+impl FileDiagnosis {
     /// The chunks in order, each with the index of its slot. Holes are skipped.
     fn slots(&self) -> impl Iterator<Item = (usize, &ChunkRef)> {
         let chunks = match &self.layout {
@@ -204,7 +206,7 @@ impl Picture {
             ("INDEX", Align::Right),
             ("CHUNK", Align::Left),
             ("SIZE", Align::Right),
-            ("ON", Align::Left),
+            ("NODES", Align::Left),
         ];
         let mut table = Table::new(&columns);
         for (index, chunk) in self.slots() {
@@ -227,89 +229,89 @@ impl Picture {
         self.slots().map(slot).collect()
     }
 
-    async fn gather(dfs: &Dfs, path: Vec<u8>, attr: Attr, check: &Check) -> Result<Self, Failure> {
-        let status = Status::new(dfs.cluster_status().await?);
-        let mut picture = Self {
+    async fn gather(dfs: &Client, path: Vec<u8>, attr: Attr, check: &Check) -> Result<Self, CliError> {
+        let status = ClusterStatus::new(dfs.cluster_status().await?);
+        let mut diagnosis = Self {
             path,
             layout: None,
             writers: vec![],
             readers: vec![],
             earlier: vec![],
             nodes: vec![],
-            total: Total::default(),
+            total: FsckTotals::default(),
             verdict: "not-a-file",
             reasons: vec![],
             advice: vec![],
             attr,
         };
-        if picture.attr.kind != FileKind::File {
-            picture.reasons.push("it has no content of its own".into());
-            return Ok(picture);
+        if diagnosis.attr.kind != FileKind::File {
+            diagnosis.reasons.push("only regular files have chunks".into());
+            return Ok(diagnosis);
         }
-        let whole = [b"/", &picture.path[..]].concat();
+        let whole = [b"/", &diagnosis.path[..]].concat();
         // Only the content of a file with several names may be listed under another path.
-        let linked = Some(picture.attr.ino).filter(|_| picture.attr.nlink > 1);
-        picture.earlier = trash::earlier(dfs, &whole, linked, EARLIER_MAX).await?;
-        let earlier = picture
+        let linked = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
+        diagnosis.earlier = trash::earlier_versions(dfs, &whole, linked, EARLIER_MAX).await?;
+        let earlier = diagnosis
             .earlier
             .iter()
             .filter_map(|entry| FileId::from_slice(&entry.file_id));
-        let versions: Vec<FileId> = picture.attr.file_id.into_iter().chain(earlier).collect();
-        let users = dfs.file_users(picture.attr.ino, &versions).await?;
-        picture.writers = users.writers;
-        picture.readers = users.readers;
-        if picture.attr.file_id.is_some() {
-            picture.check_chunks(dfs, check, &status).await?;
+        let versions: Vec<FileId> = diagnosis.attr.file_id.into_iter().chain(earlier).collect();
+        let users = dfs.file_users(diagnosis.attr.ino, &versions).await?;
+        diagnosis.writers = users.writers;
+        diagnosis.readers = users.readers;
+        if diagnosis.attr.file_id.is_some() {
+            diagnosis.check_chunks(dfs, check, &status).await?;
         }
-        picture.verdict = picture.verdict();
-        picture.reasons = picture.reasons(check, &status);
-        picture.advice = picture.advice(check);
-        Ok(picture)
+        diagnosis.verdict = diagnosis.verdict();
+        diagnosis.reasons = diagnosis.reasons(check, &status);
+        diagnosis.advice = diagnosis.advice(check);
+        Ok(diagnosis)
     }
 
-    /// Checks the copies of all chunks and the nodes that hold them.
+    /// Checks the replicas of all chunks and the nodes that store them.
     async fn check_chunks(
         &mut self,
-        dfs: &Dfs,
+        dfs: &Client,
         check: &Check,
-        status: &Status,
-    ) -> Result<(), Failure> {
+        status: &ClusterStatus,
+    ) -> Result<(), CliError> {
         let (_, layout, _) = dfs
             .layout(self.attr.ino)
             .await
-            .on("cannot explain", &self.path)?;
+            .context("cannot explain", &self.path)?;
         let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
         let Layout::Replicated { chunks, .. } = &layout;
         chunks
             .iter()
             .flat_map(|chunk| &chunk.replicas)
             .for_each(|node| *held.entry(*node).or_default() += 1);
-        let subject = Subject {
+        let subject = FsckTarget {
             path: self.path.clone(),
             ino: self.attr.ino,
         };
         let total = &mut self.total;
         let found = check
-            .check(&[subject], |looked| total.add_looked(looked))
+            .check(&[subject], |looked| total.add_stats(looked))
             .await?;
         found.into_iter().for_each(|file| total.add_findings(file));
-        let answers: BTreeMap<NodeId, Duration> = check.answer_times().into_iter().collect();
+        let answers: BTreeMap<NodeId, Duration> = check.stat_latencies().into_iter().collect();
         let reads: BTreeMap<NodeId, Duration> =
-            check.read_times(&layout).await?.into_iter().collect();
+            check.read_latencies(&layout).await?.into_iter().collect();
         self.layout = Some(layout);
         let verified: BTreeMap<NodeId, i64> = check.verified().into_iter().collect();
         for node in &status.nodes {
             let id = NodeId(node.id);
-            if let Some(copies) = held.get(&id) {
+            if let Some(replicas) = held.get(&id) {
                 let node = node.clone();
                 let answer = answers.get(&id).copied();
                 let verified_ns = verified.get(&id).copied().filter(|ns| *ns > 0);
                 let read = reads.get(&id).copied();
-                self.nodes.push(Holder {
+                self.nodes.push(ReplicaNode {
                     node,
-                    copies: *copies,
-                    answer,
-                    read,
+                    replicas: *replicas,
+                    response_time: answer,
+                    read_time: read,
                     verified_ns,
                 });
             }
@@ -317,45 +319,45 @@ impl Picture {
         Ok(())
     }
 
-    /// Nodes that do not serve their copies although the file needs them.
-    fn unwell(&self) -> impl Iterator<Item = &Holder> {
-        let Total {
+    /// Nodes that are not serving replicas that the file needs.
+    fn unavailable_nodes(&self) -> impl Iterator<Item = &ReplicaNode> {
+        let FsckTotals {
             lost,
             unknown,
-            unsure,
+            unconfirmed: unsure,
             under_replicated,
             ..
         } = self.total;
-        // The copies of a dead node stay recorded in case it returns. Once they have been replaced, the node does not
-        // matter.
-        let lacks_copies = lost + unknown + unsure + under_replicated > 0;
+        // The replicas of a dead node stay recorded in case it returns. Once they have been
+        // replaced, the node is irrelevant.
+        let is_degraded = lost + unknown + unsure + under_replicated > 0;
         self.nodes
             .iter()
             .filter(move |holder| match holder.node.state.as_str() {
-                // A node in maintenance may be silent.
+                // A node in maintenance is expected to be unresponsive.
                 "suspect" => holder.node.maintenance_until_ns == 0,
-                "dead" => lacks_copies,
+                "dead" => is_degraded,
                 _ => false,
             })
     }
 
-    fn slow(&self) -> impl Iterator<Item = &Holder> {
+    fn slow(&self) -> impl Iterator<Item = &ReplicaNode> {
         self.nodes.iter().filter(|holder| {
             holder
-                .answer
-                .max(holder.read)
+                .response_time
+                .max(holder.read_time)
                 .is_some_and(|took| took > SLOW_THRESHOLD)
         })
     }
 
     fn verdict(&self) -> &'static str {
-        let Total {
+        let FsckTotals {
             lost,
             unknown,
-            unsure,
+            unconfirmed: unsure,
             under_replicated,
-            missing_copies,
-            corrupt_copies,
+            missing_replicas: missing_copies,
+            corrupt_replicas: corrupt_copies,
             ..
         } = self.total;
         if lost > 0 {
@@ -364,113 +366,116 @@ impl Picture {
             "unknown"
         } else if under_replicated + missing_copies + corrupt_copies > 0 {
             "at-risk"
-        } else if unsure > 0 || self.unwell().next().is_some() || self.slow().next().is_some() {
+        } else if unsure > 0 || self.unavailable_nodes().next().is_some() || self.slow().next().is_some() {
             "slow"
         } else {
             "good"
         }
     }
 
-    /// The problems of the file or, if there are none, the number of its chunks and copies.
-    fn reasons(&self, check: &Check, status: &Status) -> Vec<String> {
+    /// The problems of the file or, if there are none, its chunk and replica counts.
+    fn reasons(&self, check: &Check, status: &ClusterStatus) -> Vec<String> {
         let mut reasons = self.chunk_reasons(check);
-        for Holder { node, copies, .. } in self.unwell() {
-            let why = node.silence(status.settings.suspect_ms);
+        for ReplicaNode { node, replicas, .. } in self.unavailable_nodes() {
+            let copies = counted(*copies, "replica");
+            let why = node.describe_liveness(status.settings.suspect_ms);
             reasons.push(format!(
-                "{} with {copies} copies is {}: {why}",
+                "{} stores {replicas} and is {}: {why}",
                 node.name, node.state
             ));
         }
-        reasons.extend(self.slow().map(Holder::slowness));
+        reasons.extend(self.slow().map(ReplicaNode::slowness));
         if !status.meta.quorum {
-            reasons.push("less than a majority of the metadata nodes is reachable".to_owned());
+            reasons.push("the metadata leader cannot reach a majority of the metadata nodes".to_owned());
         }
         if self.verdict() == "good" && self.attr.file_id.is_some() {
-            reasons.push(match self.total.looked.chunks {
-                0 => "it has no chunk".to_owned(),
+            reasons.push(match self.total.stats.chunks {
+                0 => "the file has no chunks".to_owned(),
                 n => format!(
                     "{} with {} {} each",
                     counted(n, "chunk"),
-                    check.wanted(),
-                    copies_word(check)
+                    check.replication(),
+                    replica_noun(check)
                 ),
             });
         }
         reasons
     }
 
-    /// The problems of the chunks and their copies.
+    /// The problems of the chunks and their replicas.
     fn chunk_reasons(&self, check: &Check) -> Vec<String> {
-        let Total {
+        let FsckTotals {
             lost,
             unknown,
-            unsure,
+            unconfirmed: unsure,
             under_replicated,
-            missing_copies,
-            corrupt_copies,
+            missing_replicas: missing_copies,
+            corrupt_replicas: corrupt_copies,
             ..
         } = self.total;
         let mut reasons = Vec::new();
         if self.attr.file_id.is_none() {
             reasons
-                .push("it has no published content yet: its writer has not closed it".to_owned());
+                .push("the file has no committed content yet: its writer has not closed it".to_owned());
         }
         if lost > 0 {
             reasons.push(format!(
-                "{} without any good copy: reading there fails with EIO",
-                counted(lost, "chunk")
+                "{} lost (no good replica), so reads of that data fail with EIO",
+                counted_is(lost, "chunk")
             ));
         }
         if unknown > 0 {
-            let unknown = counted(unknown, "chunk");
-            reasons.push(match check.not_asked().is_empty() {
-                true => format!("{unknown} only in copies that are not recorded"),
-                false => format!("{unknown} only on nodes that could not be asked"),
+            let unknown = counted_is(unknown, "chunk");
+            reasons.push(match check.unreachable().is_empty() {
+                true => format!("{unknown} stored only in replicas that the metadata does not list"),
+                false => format!("{unknown} stored only on unreachable nodes"),
             });
         }
         if unsure > 0 {
             let unsure = counted(unsure, "chunk");
             reasons.push(format!(
-                "{unsure} may lack copies: not all of their nodes could be asked"
+                "{unsure} may be under-replicated: some nodes are unreachable"
             ));
         }
         if under_replicated > 0 {
             reasons.push(format!(
-                "{} with too few good copies",
-                counted(under_replicated, "chunk")
+                "{} under-replicated",
+                counted_is(under_replicated, "chunk")
             ));
         }
         if missing_copies + corrupt_copies > 0 {
             reasons
-                .push(format!("{missing_copies} copies are missing and {corrupt_copies} are corrupt on their nodes"));
+                .push(format!("{} missing and {} corrupt", counted_is(missing_copies, "replica"), counted_is(corrupt_copies, "replica")));
         }
         reasons
     }
 
     /// What the user can do about it.
     fn advice(&self, check: &Check) -> Vec<String> {
-        let Total {
+        let FsckTotals {
             lost,
             unknown,
-            missing_copies,
-            corrupt_copies,
+            missing_replicas: missing_copies,
+            corrupt_replicas: corrupt_copies,
             ..
         } = self.total;
         let mut advice: Vec<String> = Vec::new();
         if lost > 0 {
             advice
-                .push("bring back the nodes or disks that held the copies, or restore the file from elsewhere".into());
+                .push("bring the failed nodes or disks back online, or restore the file from a \
+                 backup".into());
             advice.push(
-                "bad copies are kept in the `quarantine` directories of the disks: if they are bad in different \
-                 places, a good copy can be pieced together (docs/storage.md)"
+                "corrupt replicas are kept in the `quarantine` directory of each disk; if \
+                 they are damaged at different offsets, the chunk can be reassembled \
+                 (docs/storage.md)"
                     .into(),
             );
         }
-        if unknown > 0 && check.not_asked().is_empty() {
-            advice.push("`--verify` tells whether these copies are good".into());
+        if unknown > 0 && check.unreachable().is_empty() {
+            advice.push("use `--verify` to check whether these replicas are intact".into());
         }
-        // Without a good copy there is nothing to replace the others with.
-        let has_source = |f: &Finding| {
+        // Repair needs a good replica as its source.
+        let has_source = |f: &ChunkFinding| {
             f.health != ChunkHealth::Lost && !(f.missing.is_empty() && f.corrupt.is_empty())
         };
         let is_repaired = lost == 0
@@ -481,22 +486,22 @@ impl Picture {
                 .any(|(_, finding)| has_source(finding));
         if missing_copies + corrupt_copies > 0 && is_repaired {
             let these = if lost > 0 {
-                "those of chunks with a good copy"
+                "the bad replicas of chunks that still have a good one"
             } else {
-                "these copies"
+                "the bad replicas"
             };
             advice.push(format!(
-                "{these} were reported and are being replaced: `dfsctl status` shows the repair"
+                "{these} were reported and are being replaced; see `dfsctl repair status`"
             ));
         }
         let or = if lost > 0 {
             ""
         } else {
-            ", or let repair replace its copies"
+            ", or let repair replace its replicas"
         };
         advice.extend(
-            self.unwell()
-                .map(|holder| format!("start {} again{or}", holder.node.name)),
+            self.unavailable_nodes()
+                .map(|holder| format!("restart {}{or}", holder.node.name)),
         );
         advice
     }
@@ -534,7 +539,7 @@ impl Picture {
             "size",
             format!("{} ({})", self.attr.size, bytes(self.attr.size)),
         );
-        row("modified", format!("{} UTC", utc(self.attr.mtime_ns)));
+        row("modified", format!("{} UTC", format_utc(self.attr.mtime_ns)));
         if let (
             Some(id),
             Some(Layout::Replicated {
@@ -553,7 +558,7 @@ impl Picture {
         }
         for writer in &self.writers {
             let client = escape(writer.client.as_bytes());
-            let since = utc(writer.opened_ns);
+            let since = format_utc(writer.opened_ns);
             row(
                 "writer",
                 format!("{client} (session {}) since {since} UTC", writer.session_id),
@@ -572,7 +577,7 @@ impl Picture {
         for entry in self.earlier.iter().take(EARLIER_SHOWN) {
             let size = bytes(entry.size);
             let reason = trash::reason(entry);
-            let at = utc(entry.at_ns);
+            let at = format_utc(entry.at_ns);
             let open = match self.readers_of(&entry.file_id).count() {
                 0 => String::new(),
                 n => format!(", open in {}", counted(n as u64, "client")),
@@ -586,7 +591,7 @@ impl Picture {
             row(
                 "",
                 format!(
-                    "and {more} more: `dfsctl trash list --prefix /{}`",
+                    "and {more} more; see `dfsctl trash list --prefix /{}`",
                     escape(&self.path)
                 ),
             );
@@ -606,12 +611,12 @@ impl Picture {
                 "chunk {} ({}): {}",
                 finding.index,
                 finding.chunk,
-                finding_words(check, finding)
+                describe_finding(check, finding)
             ));
         }
-        for (name, state, error) in check.not_asked() {
+        for (name, state, error) in check.unreachable() {
             lines.push(format!(
-                "could not ask {} ({state}): {}",
+                "cannot reach {} ({state}): {}",
                 escape(name.as_bytes()),
                 escape(error.as_bytes())
             ));
@@ -623,12 +628,12 @@ impl Picture {
         let columns = [
             ("STORAGE", Align::Left),
             ("STATE", Align::Left),
-            ("SILENT", Align::Right),
-            ("COPIES", Align::Right),
+            ("LAST SEEN", Align::Right),
+            ("REPLICAS", Align::Right),
         ];
         let more = [
-            ("ANSWERED IN", Align::Right),
-            ("BLOCK READ IN", Align::Right),
+            ("RESPONSE TIME", Align::Right),
+            ("BLOCK READ TIME", Align::Right),
             ("LAST VERIFIED (UTC)", Align::Left),
         ];
         let mut table = Table::new(&[&columns[..], &more].concat());
@@ -638,11 +643,11 @@ impl Picture {
                 |took| format!("{:.1} ms", took.as_secs_f64() * 1000.0),
             )
         };
-        for Holder {
+        for ReplicaNode {
             node,
-            copies,
-            answer,
-            read,
+            replicas,
+            response_time: answer,
+            read_time: read,
             verified_ns,
         } in &self.nodes
         {
@@ -653,11 +658,11 @@ impl Picture {
                 } else {
                     node.state.to_uppercase()
                 },
-                seconds(node.silent_ms),
-                copies.to_string(),
+                seconds(node.last_seen_ms),
+                replicas.to_string(),
                 time(answer),
                 time(read),
-                verified_ns.map_or_else(|| "when written".into(), utc),
+                verified_ns.map_or_else(|| "when written".into(), format_utc),
             ]);
         }
         table.lines()
@@ -675,7 +680,7 @@ impl Picture {
         let writer = |writer: &FileWriter| {
             json!({
                 "client": writer.client, "session": writer.session_id, "opened_ns": writer.opened_ns,
-                "publications": writer.publications, "chunks": writer.chunks,
+                "commits": writer.commits, "chunks": writer.chunks,
             })
         };
         let current = self
@@ -691,14 +696,14 @@ impl Picture {
                 "expires_ns": entry.expires_ns, "readers": self.readers_of(&entry.file_id).map(reader).collect::<Vec<_>>(),
             })
         };
-        let node = |holder: &Holder| {
+        let node = |holder: &ReplicaNode| {
             json!({
-                "node": holder.node.name, "state": holder.node.state, "silent_ms": holder.node.silent_ms,
-                "copies": holder.copies, "answer_ms": holder.answer.map(|took| took.as_secs_f64() * 1000.0),
-                "read_ms": holder.read.map(|took| took.as_secs_f64() * 1000.0), "verified_ns": holder.verified_ns,
+                "node": holder.node.name, "state": holder.node.state, "last_seen_ms": holder.node.last_seen_ms,
+                "replicas": holder.replicas, "response_ms": holder.response_time.map(|took| took.as_secs_f64() * 1000.0),
+                "read_ms": holder.read_time.map(|took| took.as_secs_f64() * 1000.0), "verified_ns": holder.verified_ns,
             })
         };
-        let finding = |(_, finding): &(Vec<u8>, dfs_client::fsck::Finding)| {
+        let finding = |(_, finding): &(Vec<u8>, dfs_client::fsck::ChunkFinding)| {
             let mut object = Map::new();
             finding_json(&mut object, check, finding);
             Value::Object(object)
@@ -712,13 +717,13 @@ impl Picture {
             "verdict": self.verdict,
             "reasons": self.reasons,
             "advice": self.advice,
-            "chunks": self.total.looked.chunks,
+            "chunks": self.total.stats.chunks,
             "holes": holes,
             "writers": self.writers.iter().map(writer).collect::<Vec<_>>(),
             "readers": self.readers_of(&current).map(reader).collect::<Vec<_>>(),
             "earlier": self.earlier.iter().map(earlier).collect::<Vec<_>>(),
             "nodes": self.nodes.iter().map(node).collect::<Vec<_>>(),
-            "not_asked": not_asked_json(check),
+            "unreachable": unreachable_json(check),
             "findings": self.total.findings.iter().map(finding).collect::<Vec<_>>(),
         });
         if let Value::Object(facts) = facts {

@@ -1,30 +1,31 @@
-//! `fsck`: checks every chunk of every file by asking the storage nodes.
+//! `fsck`: checks every chunk of every file on the storage nodes.
 //!
-//! JSON: `{path, verified, files, chunks, copies, bytes, lost, unknown, unsure, under_replicated, missing_copies,
-//! corrupt_copies, unrecorded_copies, not_asked: [{node, state, error}], findings: [{path, index, chunk, standing,
-//! good, missing, corrupt, not_asked, unrecorded}], findings_left_out}`. `standing` is `full`, `unsure`,
-//! `under-replicated`, `unknown` or `lost`; the lists contain names of nodes.
+//! JSON: `{path, verified, files, chunks, replicas, bytes, lost, unknown, unconfirmed,
+//! under_replicated, missing_replicas, corrupt_replicas, unrecorded_replicas, unreachable: [{node,
+//! state, error}], findings: [{path, index, chunk, health, good, missing, corrupt, unreachable,
+//! unrecorded}], findings_omitted}`. `health` is `full`, `unconfirmed`, `under-replicated`,
+//! `unknown` or `lost`; the lists contain node names.
 
 use std::{ffi::OsString, time::Duration};
 
 use clap::Args;
 use dfs_client::{
-    Dfs,
-    fsck::{ChunkHealth, FileFindings, Finding, Fsck as Check, Looked, Subject},
+    Client,
+    fsck::{ChunkHealth, FileFindings, ChunkFinding, Fsck as Check, FsckStats, FsckTarget},
 };
 use dfs_common::{FileKind, NodeId, node::NodeState};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, On, cluster_path},
-    failure::Failure,
-    text::{bytes, counted, escape, json_name},
+    context::{Context, PathContext, cluster_path},
+    error::CliError,
+    format::{bytes, counted, counted_is, escape, json_name},
 };
 
 /// Files per batch. Their layouts are requested together.
 const PAGE: u32 = 256;
-/// Most findings kept for the report. Further ones are only counted.
+/// Maximum number of findings in the report. Further ones are only counted.
 const FINDINGS_MAX: usize = 10_000;
 
 /// `dfsctl fsck`.
@@ -43,36 +44,36 @@ Exit codes:
   6  no metadata leader answers
   7  some chunks have no good copy: their files cannot be read in full
   8  nothing wrong was found, but some storage nodes could not be asked")]
-pub struct Fsck {
+pub struct FsckArgs {
     /// File or directory
     #[arg(value_name = "PATH", default_value = "/")]
     pub path: OsString,
-    /// Make the storage nodes read every byte
+    /// Make the storage nodes read and verify every byte
     #[arg(long)]
     pub verify: bool,
 }
 
-/// Sum of all results.
+/// The accumulated results of a check.
 #[derive(Default)]
-pub(super) struct Total {
-    pub(super) looked: Looked,
+pub(super) struct FsckTotals {
+    pub(super) stats: FsckStats,
     pub(super) lost: u64,
     pub(super) unknown: u64,
-    pub(super) unsure: u64,
+    pub(super) unconfirmed: u64,
     pub(super) under_replicated: u64,
-    pub(super) missing_copies: u64,
-    pub(super) corrupt_copies: u64,
-    pub(super) unrecorded_copies: u64,
-    pub(super) findings: Vec<(Vec<u8>, Finding)>,
-    pub(super) left_out: u64,
+    pub(super) missing_replicas: u64,
+    pub(super) corrupt_replicas: u64,
+    pub(super) unrecorded_replicas: u64,
+    pub(super) findings: Vec<(Vec<u8>, ChunkFinding)>,
+    pub(super) omitted: u64,
 }
 
-impl Total {
-    pub(super) fn add_looked(&mut self, looked: Looked) {
-        self.looked.files += looked.files;
-        self.looked.chunks += looked.chunks;
-        self.looked.copies += looked.copies;
-        self.looked.bytes += looked.bytes;
+impl FsckTotals {
+    pub(super) fn add_stats(&mut self, looked: FsckStats) {
+        self.stats.files += looked.files;
+        self.stats.chunks += looked.chunks;
+        self.stats.replicas += looked.replicas;
+        self.stats.bytes += looked.bytes;
     }
 
     pub(super) fn add_findings(&mut self, file: FileFindings) {
@@ -80,93 +81,93 @@ impl Total {
             match finding.health {
                 ChunkHealth::Lost => self.lost += 1,
                 ChunkHealth::Unknown => self.unknown += 1,
-                ChunkHealth::Unsure => self.unsure += 1,
+                ChunkHealth::Unconfirmed => self.unconfirmed += 1,
                 ChunkHealth::UnderReplicated => self.under_replicated += 1,
                 ChunkHealth::Full => {}
             }
-            self.missing_copies += finding.missing.len() as u64;
-            self.corrupt_copies += finding.corrupt.len() as u64;
-            self.unrecorded_copies += finding.unrecorded.len() as u64;
-            if finding.health == ChunkHealth::Unsure && !finding.is_fault() {
-                continue; // only counted: one silent node may affect all its chunks
+            self.missing_replicas += finding.missing.len() as u64;
+            self.corrupt_replicas += finding.corrupt.len() as u64;
+            self.unrecorded_replicas += finding.unrecorded.len() as u64;
+            if finding.health == ChunkHealth::Unconfirmed && !finding.is_fault() {
+                continue; // Only counted: one unresponsive node may affect all its chunks.
             }
             if self.findings.len() < FINDINGS_MAX {
                 self.findings.push((file.path.clone(), finding));
             } else {
-                self.left_out += 1;
+                self.omitted += 1;
             }
         }
     }
 
     /// Determines the exit code from the results.
-    pub(super) fn verdict(&self, check: &Check) -> Result<(), Failure> {
-        let not_asked = check.not_asked();
-        let names: Vec<_> = not_asked.iter().map(|(name, ..)| name.as_str()).collect();
+    pub(super) fn verdict(&self, check: &Check) -> Result<(), CliError> {
+        let unreachable = check.unreachable();
+        let names: Vec<_> = unreachable.iter().map(|(name, ..)| name.as_str()).collect();
         if self.lost > 0 {
-            let message = format!("{} without any good copy", counted(self.lost, "chunk"));
-            return Err(Failure::damaged(message).hint(
-                "bring back the storage nodes and disks that held them; otherwise restore these files from elsewhere",
+            let message = format!("{} lost (no good replica)", counted_is(self.lost, "chunk"));
+            return Err(CliError::damaged(message).hint(
+                "bring the failed storage nodes or disks back online, or restore these files \
+                 from a backup",
             ));
         }
-        let faults = self.under_replicated + self.missing_copies + self.corrupt_copies;
+        let faults = self.under_replicated + self.missing_replicas + self.corrupt_replicas;
         if self.unknown > 0 && names.is_empty() {
             let message = format!(
-                "{} whose only copies are not recorded",
-                counted(self.unknown, "chunk")
+                "{} stored only in replicas that the metadata does not list",
+                counted_is(self.unknown, "chunk")
             );
             return Err(
-                Failure::incomplete(message).hint("`--verify` tells whether these copies are good")
+                CliError::incomplete(message).hint("use `--verify` to check whether these replicas are intact")
             );
         }
         if self.unknown > 0 {
-            let chunks = counted(self.unknown, "chunk");
+            let chunks = counted_is(self.unknown, "chunk");
             let names = names.join(", ");
-            return Err(Failure::incomplete(format!(
-                "{chunks} whose copies are on nodes that could not be asked: {names}"
+            return Err(CliError::incomplete(format!(
+                "{chunks} stored only on unreachable nodes: {names}"
             ))
             .hint("start these nodes"));
         }
-        // The copies of a dead node do not count anyway, so its silence leaves nothing uncertain.
-        let silent = not_asked
+        // The replicas of a dead node are not live, so they leave nothing unconfirmed.
+        let silent = unreachable
             .iter()
             .filter(|(_, state, _)| *state != NodeState::Dead);
         let names: Vec<_> = silent.map(|(name, ..)| name.as_str()).collect();
-        if faults == 0 && (self.unsure > 0 || !names.is_empty()) {
-            let unsure = if self.unsure > 0 {
-                format!(": {} may lack copies", counted(self.unsure, "chunk"))
+        if faults == 0 && (self.unconfirmed > 0 || !names.is_empty()) {
+            let unconfirmed = if self.unconfirmed > 0 {
+                format!(", so {} may be under-replicated", counted(self.unconfirmed, "chunk"))
             } else {
                 String::new()
             };
-            return Err(Failure::incomplete(format!("could not ask {}{unsure}", names.join(", ")))
-                .hint("start these nodes, or wait until they are dead and their chunks repaired, then run it again"));
+            return Err(CliError::incomplete(format!("cannot reach {}{unconfirmed}", names.join(", ")))
+                .hint("start these nodes, or wait until they are declared dead and repaired, then \
+                 check again"));
         }
         if faults > 0 {
             let message = format!(
-                "{} with too few good copies, {} missing, {} corrupt",
-                counted(self.under_replicated, "chunk"),
-                self.missing_copies,
-                self.corrupt_copies
+                "{} under-replicated; {} missing and {} corrupt",
+                counted_is(self.under_replicated, "chunk"), counted_is(self.missing_replicas, "replica"), counted_is(self.corrupt_replicas, "replica")
             );
-            return Err(Failure::unhealthy(message)
-                .hint("it was reported; `dfsctl wait healthy` waits for the repair"));
+            return Err(CliError::unhealthy(message)
+                .hint("repair has started; run `dfsctl wait healthy` to wait for it"));
         }
         Ok(())
     }
 }
 
-pub(super) fn run(context: &Context, args: &Fsck) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &FsckArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    context.with_dfs(async |dfs| {
-        let bar = Bar::new(context, dfs, path.is_empty()).await;
+    context.with_client(async |dfs| {
+        let bar = FsckProgress::new(context, dfs, path.is_empty()).await;
         let check = Check::new(dfs, args.verify).await?;
-        let mut total = Total::default();
+        let mut total = FsckTotals::default();
         let done = walk(dfs, &path, &check, &mut total, &bar).await;
         bar.0.finish_and_clear();
         done?;
         if context.out.json {
             context
                 .out
-                .value(&report_json(&path, args.verify, &check, &total))?;
+                .print_json(&report_json(&path, args.verify, &check, &total))?;
         } else {
             context.out.lines(&lines(&check, &total, args.verify))?;
         }
@@ -175,15 +176,15 @@ pub(super) fn run(context: &Context, args: &Fsck) -> Result<(), Failure> {
 }
 
 async fn walk(
-    dfs: &Dfs,
+    dfs: &Client,
     path: &[u8],
     check: &Check,
-    total: &mut Total,
-    bar: &Bar,
-) -> Result<(), Failure> {
-    let attr = dfs.resolve(path).await.on("cannot check", path)?;
+    total: &mut FsckTotals,
+    bar: &FsckProgress,
+) -> Result<(), CliError> {
+    let attr = dfs.resolve(path).await.context("cannot check", path)?;
     if attr.kind != FileKind::Directory {
-        let subject = Subject {
+        let subject = FsckTarget {
             path: path.to_vec(),
             ino: attr.ino,
         };
@@ -192,7 +193,7 @@ async fn walk(
         } else {
             vec![]
         };
-        return check_some(&subjects, check, total, bar).await;
+        return check_batch(&subjects, check, total, bar).await;
     }
     let prefix = if path.is_empty() {
         vec![]
@@ -202,18 +203,18 @@ async fn walk(
     let mut after = vec![];
     loop {
         let page = dfs.list_files(&prefix, &after, PAGE).await?;
-        let subject = |file: &dfs_client::ListedFile| Subject {
+        let subject = |file: &dfs_client::ListedFile| FsckTarget {
             path: file.path.strip_prefix(b"/").unwrap_or(&file.path).to_vec(),
             ino: file.attr.ino,
         };
         // Links and special files have no chunks.
-        let subjects: Vec<Subject> = page
+        let subjects: Vec<FsckTarget> = page
             .files
             .iter()
             .filter(|file| file.attr.kind == FileKind::File)
             .map(subject)
             .collect();
-        check_some(&subjects, check, total, bar).await?;
+        check_batch(&subjects, check, total, bar).await?;
         match page.files.last() {
             Some(last) if !page.end => after.clone_from(&last.path),
             _ => return Ok(()),
@@ -221,27 +222,27 @@ async fn walk(
     }
 }
 
-async fn check_some(
-    subjects: &[Subject],
+async fn check_batch(
+    subjects: &[FsckTarget],
     check: &Check,
-    total: &mut Total,
-    bar: &Bar,
-) -> Result<(), Failure> {
+    total: &mut FsckTotals,
+    bar: &FsckProgress,
+) -> Result<(), CliError> {
     let found = check
         .check(subjects, |looked| {
-            total.add_looked(looked);
-            bar.0.set_position(total.looked.chunks);
-            bar.0.set_message(counted(total.looked.files, "file"));
+            total.add_stats(looked);
+            bar.0.set_position(total.stats.chunks);
+            bar.0.set_message(counted(total.stats.files, "file"));
         })
         .await?;
     found.into_iter().for_each(|file| total.add_findings(file));
     Ok(())
 }
 
-struct Bar(ProgressBar);
+struct FsckProgress(ProgressBar);
 
-impl Bar {
-    async fn new(context: &Context, dfs: &Dfs, is_whole: bool) -> Self {
+impl FsckProgress {
+    async fn new(context: &Context, dfs: &Client, is_whole: bool) -> Self {
         if !context.out.shows_progress() {
             return Self(ProgressBar::hidden());
         }
@@ -270,47 +271,47 @@ fn names(check: &Check, nodes: &[NodeId]) -> Vec<String> {
     nodes.iter().map(|node| check.name(*node)).collect()
 }
 
-pub(super) fn health_word(health: ChunkHealth) -> &'static str {
+pub(super) fn health_name(health: ChunkHealth) -> &'static str {
     match health {
         ChunkHealth::Full => "full",
         ChunkHealth::UnderReplicated => "under-replicated",
         ChunkHealth::Unknown => "unknown",
-        ChunkHealth::Unsure => "unsure",
+        ChunkHealth::Unconfirmed => "unconfirmed",
         ChunkHealth::Lost => "lost",
     }
 }
 
-/// How to call the copies: only copies that were read are known to be good.
-pub(super) fn copies_word(check: &Check) -> &'static str {
+/// Formats a replica count. Only replicas that were read are called good.
+pub(super) fn replica_noun(check: &Check) -> &'static str {
     if check.verifies() {
-        "good copies"
+        "good replicas"
     } else {
-        "copies found"
+        "replicas found"
     }
 }
 
 /// Describes a finding.
-pub(super) fn finding_words(check: &Check, finding: &Finding) -> String {
+pub(super) fn describe_finding(check: &Check, finding: &ChunkFinding) -> String {
     let mut parts = vec![match finding.health {
-        ChunkHealth::Lost => "NO GOOD COPY".to_owned(),
-        ChunkHealth::Unknown if finding.not_asked.is_empty() => {
-            "only copies that are not recorded".to_owned()
+        ChunkHealth::Lost => "NO GOOD REPLICA".to_owned(),
+        ChunkHealth::Unknown if finding.unreachable.is_empty() => {
+            "only replicas that the metadata does not list".to_owned()
         }
-        ChunkHealth::Unknown => "no good copy found, not all could be asked".to_owned(),
-        ChunkHealth::Unsure | ChunkHealth::UnderReplicated => {
+        ChunkHealth::Unknown => "no good replica on the reachable nodes".to_owned(),
+        ChunkHealth::Unconfirmed | ChunkHealth::UnderReplicated => {
             format!(
                 "{} of {} {}",
                 finding.good.len(),
-                check.wanted(),
-                copies_word(check)
+                check.replication(),
+                replica_noun(check)
             )
         }
-        ChunkHealth::Full => format!("{} {}", finding.good.len(), copies_word(check)),
+        ChunkHealth::Full => format!("{} {}", finding.good.len(), replica_noun(check)),
     }];
     let lists = [
         ("missing on", &finding.missing),
         ("corrupt on", &finding.corrupt),
-        ("could not ask", &finding.not_asked),
+        ("cannot reach", &finding.unreachable),
         ("not recorded on", &finding.unrecorded),
     ];
     for (what, nodes) in lists.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
@@ -319,16 +320,16 @@ pub(super) fn finding_words(check: &Check, finding: &Finding) -> String {
     parts.join("; ")
 }
 
-fn lines(check: &Check, total: &Total, verified: bool) -> Vec<String> {
+fn lines(check: &Check, total: &FsckTotals, verified: bool) -> Vec<String> {
     let mut lines = Vec::new();
-    // Chunks whose only finding is an unrecorded copy are not listed, only counted: the next inventory records the
-    // copy.
+    // Chunks whose only finding is an unrecorded replica are counted but not listed: the next full
+    // chunk report records the replica.
     let shown = total
         .findings
         .iter()
         .filter(|(_, f)| f.is_fault() || f.health != ChunkHealth::Full);
     for (path, finding) in shown {
-        let words = finding_words(check, finding);
+        let words = describe_finding(check, finding);
         lines.push(format!(
             "/{} chunk {} ({}): {words}",
             escape(path),
@@ -336,15 +337,15 @@ fn lines(check: &Check, total: &Total, verified: bool) -> Vec<String> {
             finding.chunk
         ));
     }
-    if total.left_out > 0 {
+    if total.omitted > 0 {
         lines.push(format!(
             "... and {}",
-            counted(total.left_out, "more finding")
+            counted(total.omitted, "more finding")
         ));
     }
-    for (name, state, error) in check.not_asked() {
+    for (name, state, error) in check.unreachable() {
         lines.push(format!(
-            "could not ask {} ({state}): {}",
+            "cannot reach {} ({state}): {}",
             escape(name.as_bytes()),
             escape(error.as_bytes())
         ));
@@ -354,53 +355,53 @@ fn lines(check: &Check, total: &Total, verified: bool) -> Vec<String> {
     } else {
         "found on the nodes"
     };
-    let Looked {
+    let FsckStats {
         files,
         chunks,
-        copies,
+        replicas: copies,
         bytes: size,
-    } = total.looked;
+    } = total.stats;
     lines.push(format!(
-        "{}, {} ({}), {} {how}: {} lost, {} unknown, {} unsure, {} under-replicated; copies: {} missing, {} corrupt, {} not recorded",
+        "{}, {} ({}), {} {how}: {} lost, {} unknown, {} unconfirmed, {} under-replicated; replicas: {} missing, {} corrupt, {} not recorded",
         counted(files, "file"),
         counted(chunks, "chunk"),
         bytes(size),
-        if copies == 1 { "1 copy".to_owned() } else { format!("{copies} copies") },
+        counted(copies, "replica"),
         total.lost,
         total.unknown,
-        total.unsure,
+        total.unconfirmed,
         total.under_replicated,
-        total.missing_copies,
-        total.corrupt_copies,
-        total.unrecorded_copies
+        total.missing_replicas,
+        total.corrupt_replicas,
+        total.unrecorded_replicas
     ));
     lines
 }
 
 /// Adds a finding to a JSON object, without its path.
-pub(super) fn finding_json(object: &mut Map<String, Value>, check: &Check, finding: &Finding) {
+pub(super) fn finding_json(object: &mut Map<String, Value>, check: &Check, finding: &ChunkFinding) {
     object.insert("index".into(), finding.index.into());
     object.insert("chunk".into(), finding.chunk.to_string().into());
-    object.insert("standing".into(), health_word(finding.health).into());
+    object.insert("health".into(), health_name(finding.health).into());
     for (key, nodes) in [
         ("good", &finding.good),
         ("missing", &finding.missing),
         ("corrupt", &finding.corrupt),
-        ("not_asked", &finding.not_asked),
+        ("unreachable", &finding.unreachable),
         ("unrecorded", &finding.unrecorded),
     ] {
         object.insert(key.into(), names(check, nodes).into());
     }
 }
 
-/// The nodes that could not be asked, as JSON.
-pub(super) fn not_asked_json(check: &Check) -> Value {
+/// The unreachable nodes as JSON.
+pub(super) fn unreachable_json(check: &Check) -> Value {
     let node = |(name, state, error): (String, NodeState, String)| json!({ "node": name, "state": state.to_string(), "error": error });
-    check.not_asked().into_iter().map(node).collect()
+    check.unreachable().into_iter().map(node).collect()
 }
 
-fn report_json(path: &[u8], verified: bool, check: &Check, total: &Total) -> Value {
-    let finding = |(path, finding): &(Vec<u8>, Finding)| {
+fn report_json(path: &[u8], verified: bool, check: &Check, total: &FsckTotals) -> Value {
+    let finding = |(path, finding): &(Vec<u8>, ChunkFinding)| {
         let mut object = Map::new();
         json_name(&mut object, "path", &[b"/", path.as_slice()].concat());
         finding_json(&mut object, check, finding);
@@ -410,20 +411,20 @@ fn report_json(path: &[u8], verified: bool, check: &Check, total: &Total) -> Val
     json_name(&mut object, "path", &[b"/", path].concat());
     let figures = json!({
         "verified": verified,
-        "files": total.looked.files,
-        "chunks": total.looked.chunks,
-        "copies": total.looked.copies,
-        "bytes": total.looked.bytes,
+        "files": total.stats.files,
+        "chunks": total.stats.chunks,
+        "replicas": total.stats.replicas,
+        "bytes": total.stats.bytes,
         "lost": total.lost,
         "unknown": total.unknown,
-        "unsure": total.unsure,
+        "unconfirmed": total.unconfirmed,
         "under_replicated": total.under_replicated,
-        "missing_copies": total.missing_copies,
-        "corrupt_copies": total.corrupt_copies,
-        "unrecorded_copies": total.unrecorded_copies,
-        "not_asked": not_asked_json(check),
+        "missing_replicas": total.missing_replicas,
+        "corrupt_replicas": total.corrupt_replicas,
+        "unrecorded_replicas": total.unrecorded_replicas,
+        "unreachable": unreachable_json(check),
         "findings": total.findings.iter().map(finding).collect::<Vec<_>>(),
-        "findings_left_out": total.left_out,
+        "findings_omitted": total.omitted,
     });
     if let Value::Object(figures) = figures {
         object.extend(figures);

@@ -1,13 +1,15 @@
-//! The metadata nodes: their state, membership, leadership and backups.
+//! Administration of the metadata nodes: status, membership, leadership and backups.
 //!
 //! JSON:
-//! - `meta status` prints an array of `{address, reachable, error, name, role, leader, raft_id, term, last_log_index,
-//!   applied_index, snapshot_index, purged_index, log_disk_bytes, disk_free_bytes, disk_bytes, cluster_id, epoch,
-//!   version, rules, rules_max, restored: null or {as_of_ns, done_ns, rescued, unknown_chunks}, members: [{name, address, voter, leader,
-//!   reachable, lag}]}`. `reachable` and `lag` are `null` unless the node is the leader, because only the leader knows
-//!   them. The node applies the log by `rules`, and its program knows them up to `rules_max`.
+//! - `meta status` prints an array of `{address, reachable, error, name, role, leader, raft_id,
+//!   term, last_log_index, applied_index, snapshot_index, purged_index, log_disk_bytes,
+//!   disk_free_bytes, disk_bytes, cluster_id, epoch, version, feature_version, max_feature_version,
+//!   restored: null or {as_of_ns, done_ns, rescued, orphan_replicas}, members: [{name, address,
+//!   voter, leader, reachable, lag}]}`. A member's `reachable` and `lag` are `null` unless the
+//!   reporting node is the leader.
 //! - `meta snapshot` prints `{applied_index}`.
-//! - `meta add` prints a line for each step, `{step, have_index, want_index}`, then `{added, address, replaced}`.
+//! - `meta add` prints a line for each step, `{step, current_index, target_index}`, then `{added,
+//!   address, replaced}`.
 //! - `meta remove` prints `{removed, voters}`.
 //! - `meta transfer-leader` prints `{leader, pause_us}`.
 //! - `meta backup` prints `{file, bytes, backup: {..}}`.
@@ -15,51 +17,51 @@
 //! - `meta restore-finish` prints `{was_restored, dry_run, restored}`.
 
 mod backup;
-mod change;
+mod membership;
 mod releases;
 
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
-use dfs_client::Dfs;
-use dfs_common::units::utc;
-use dfs_proto::v1::{MetaMember, MetaStatusResponse, Restored};
+use dfs_client::Client;
+use dfs_common::units::format_utc;
+use dfs_proto::v1::{MetaMember, MetaStatusResponse, RestoreInfo};
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
-    failure::Failure,
-    text::{Align, Table, bytes, escape, hex},
+    error::CliError,
+    format::{Align, Table, bytes, counted, escape, hex},
 };
 
 /// `dfsctl meta`.
 #[derive(Args, Debug)]
-pub struct Meta {
-    /// What to do.
+pub struct MetaArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: MetaVerb,
+    pub verb: MetaCommand,
 }
 
-/// What to do with the metadata nodes.
+/// Subcommands of `dfsctl meta`.
 #[derive(Subcommand, Debug)]
-pub enum MetaVerb {
+pub enum MetaCommand {
     /// Show the state of every metadata node; works without a leader
     Status,
-    /// Make the leader write a snapshot now
+    /// Make the leader write a Raft snapshot now
     Snapshot,
     /// Add a node that was started with --join
     Add(Add),
-    /// Remove a metadata node for good
+    /// Remove a metadata node permanently
     Remove(Remove),
     /// Replace a dead metadata node with a new one, in one step
     Replace(Replace),
-    /// Make another metadata node the leader
+    /// Transfer leadership to another metadata node
     TransferLeader(TransferLeader),
     /// Back up the metadata to a file while the cluster runs
     Backup(Backup),
-    /// Create the data directory of a first metadata node from a backup: runs `dfs-meta restore` on this machine
+    /// Create a metadata data directory from a backup (runs `dfs-meta restore`)
     Restore(Restore),
-    /// After a restore: allow chunks to be deleted again
+    /// Resume garbage collection after a restore
     RestoreFinish(RestoreFinish),
 }
 
@@ -133,57 +135,57 @@ pub struct RestoreFinish {
     /// Show what would be deleted without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
 }
 
-/// The answer of a metadata node.
-pub(super) struct Answer {
-    /// Address of the node that was asked.
+/// The outcome of a status request to one metadata node.
+pub(super) struct MetaProbe {
+    /// Address of the node.
     pub(super) address: String,
-    /// Its status, or why there is none.
+    /// Its status, or the error.
     pub(super) result: Result<MetaStatusResponse, dfs_client::Error>,
 }
 
-pub(super) fn run(context: &Context, args: &Meta) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &MetaArgs) -> Result<(), CliError> {
     match &args.verb {
-        MetaVerb::Status => status(context),
-        MetaVerb::Snapshot => {
-            let index = context.with_dfs(async |dfs| Ok(dfs.trigger_snapshot().await?))?;
+        MetaCommand::Status => status(context),
+        MetaCommand::Snapshot => {
+            let index = context.with_client(async |dfs| Ok(dfs.trigger_snapshot().await?))?;
             if context.out.json {
-                return context.out.value(&json!({ "applied_index": index }));
+                return context.out.print_json(&json!({ "applied_index": index }));
             }
             context.out.line(format!(
                 "the leader's snapshot covers the log up to entry {index}"
             ))
         }
-        MetaVerb::Add(Add { name, address }) => change::add(context, name, address, None),
-        MetaVerb::Replace(Replace { old, name, address }) => {
-            change::add(context, name, address, Some(old))
+        MetaCommand::Add(Add { name, address }) => membership::add(context, name, address, None),
+        MetaCommand::Replace(Replace { old, name, address }) => {
+            membership::add(context, name, address, Some(old))
         }
-        MetaVerb::Remove(Remove { name }) => change::remove(context, name),
-        MetaVerb::TransferLeader(TransferLeader { to }) => {
-            change::transfer_leader(context, to.as_deref())
+        MetaCommand::Remove(Remove { name }) => membership::remove(context, name),
+        MetaCommand::TransferLeader(TransferLeader { to }) => {
+            membership::transfer_leader(context, to.as_deref())
         }
-        MetaVerb::Backup(Backup { file, verify: true }) => backup::verify(context, file),
-        MetaVerb::Backup(Backup {
+        MetaCommand::Backup(Backup { file, verify: true }) => backup::verify(context, file),
+        MetaCommand::Backup(Backup {
             file,
             verify: false,
         }) => backup::backup(context, file),
-        MetaVerb::Restore(Restore { options }) => backup::restore(context.out, options),
-        MetaVerb::RestoreFinish(RestoreFinish { dry_run, yes }) => {
+        MetaCommand::Restore(Restore { options }) => backup::restore(context.out, options),
+        MetaCommand::RestoreFinish(RestoreFinish { dry_run, yes }) => {
             backup::restore_finish(context, *dry_run, *yes)
         }
     }
 }
 
-fn status(context: &Context) -> Result<(), Failure> {
-    let answers = context.with_dfs(async |dfs| {
-        let mut answers = ask(dfs, &context.global.client.meta).await;
-        // Also asks the members whose addresses were not given.
-        let known = |address: &String| answers.iter().any(|answer| answer.address == *address);
-        let mut others: Vec<String> = answers
+fn status(context: &Context) -> Result<(), CliError> {
+    let probes = context.with_client(async |dfs| {
+        let mut probes = probe_all(dfs, &context.global.client.meta).await;
+        // Also query the members whose addresses were not given.
+        let known = |address: &String| probes.iter().any(|answer| answer.address == *address);
+        let mut others: Vec<String> = probes
             .iter()
             .filter_map(|answer| answer.result.as_ref().ok())
             .flat_map(|node| &node.members)
@@ -192,19 +194,19 @@ fn status(context: &Context) -> Result<(), Failure> {
             .collect();
         others.sort();
         others.dedup();
-        answers.extend(ask(dfs, &others).await);
-        Ok(answers)
+        probes.extend(probe_all(dfs, &others).await);
+        Ok(probes)
     })?;
     if context.out.json {
         context
             .out
-            .value(&answers.iter().map(answer_json).collect::<Vec<_>>())?;
+            .print_json(&probes.iter().map(probe_json).collect::<Vec<_>>())?;
     } else {
-        context.out.lines(&lines(&answers))?;
+        context.out.lines(&lines(&probes))?;
     }
-    if answers.iter().all(|answer| answer.result.is_err()) {
-        return Err(Failure::unreachable("no metadata node answers")
-            .hint("check --meta or DFS_META_ADDRS, and that dfs-meta runs there"));
+    if probes.iter().all(|answer| answer.result.is_err()) {
+        return Err(CliError::unreachable("no metadata node responds")
+            .hint("check --meta or DFS_META_ADDRS, and that dfs-meta is running at these addresses"));
     }
     let serves = |node: &MetaStatusResponse| {
         let voters = node.members.iter().filter(|member| member.voter).count();
@@ -215,19 +217,21 @@ fn status(context: &Context) -> Result<(), Failure> {
             .count();
         node.role == "leader" && up * 2 > voters
     };
-    if !answers
+    if !probes
         .iter()
         .filter_map(|answer| answer.result.as_ref().ok())
         .any(serves)
     {
-        return Err(Failure::unhealthy("no metadata node leads a majority, so nothing is served")
-            .hint("start the metadata nodes that are down, with their data directories; a second after a majority is up, one of them becomes the leader. A new cluster also needs the one with the lowest number"));
+        return Err(CliError::unhealthy("the cluster is unavailable: there is no metadata leader with a quorum")
+            .hint("start the stopped metadata nodes with their data directories; a leader is \
+             elected about a second after a majority is up. A new cluster also needs the node \
+             with the lowest Raft id"));
     }
     Ok(())
 }
 
-/// Asks all nodes concurrently, so that unreachable ones cost only one timeout in total.
-pub(super) async fn ask(dfs: &Dfs, addresses: &[String]) -> Vec<Answer> {
+/// Queries all nodes concurrently, so that unreachable ones cost only one timeout in total.
+pub(super) async fn probe_all(dfs: &Client, addresses: &[String]) -> Vec<MetaProbe> {
     let calls: Vec<_> = addresses
         .iter()
         .map(|address| {
@@ -235,18 +239,18 @@ pub(super) async fn ask(dfs: &Dfs, addresses: &[String]) -> Vec<Answer> {
             let address = address.clone();
             tokio::spawn(async move {
                 let result = dfs.meta_status(&address).await;
-                Answer { address, result }
+                MetaProbe { address, result }
             })
         })
         .collect();
-    let mut answers = Vec::with_capacity(calls.len());
+    let mut probes = Vec::with_capacity(calls.len());
     for call in calls {
-        answers.extend(call.await);
+        probes.extend(call.await);
     }
-    answers
+    probes
 }
 
-fn answer_json(answer: &Answer) -> Value {
+fn probe_json(answer: &MetaProbe) -> Value {
     match &answer.result {
         Err(error) => {
             json!({ "address": answer.address, "reachable": false, "error": error.to_string() })
@@ -270,20 +274,20 @@ fn answer_json(answer: &Answer) -> Value {
             "cluster_id": hex(&node.cluster_id),
             "epoch": node.epoch,
             "version": node.version,
-            "rules": node.rules,
-            "rules_max": node.rules_max,
+            "feature_version": node.feature_version,
+            "max_feature_version": node.feature_version_max,
             "restored": node.restored.as_ref().map(restored_json),
             "members": node.members.iter().map(|member| member_json(member, node.role == "leader")).collect::<Vec<_>>(),
         }),
     }
 }
 
-pub(super) fn restored_json(restored: &Restored) -> Value {
+pub(super) fn restored_json(restored: &RestoreInfo) -> Value {
     json!({
         "as_of_ns": restored.as_of_ns,
         "done_ns": restored.done_ns,
         "rescued": restored.rescued,
-        "unknown_chunks": restored.unknown_chunks,
+        "orphan_replicas": restored.orphan_chunks,
     })
 }
 
@@ -298,17 +302,17 @@ fn member_json(member: &MetaMember, by_leader: bool) -> Value {
     })
 }
 
-/// The leader's view of the membership, as far as it adds to the answers of the nodes.
-fn membership_lines(answers: &[Answer]) -> Vec<String> {
-    let nodes = answers
+/// Describes the membership as seen by the leader.
+fn membership_lines(probes: &[MetaProbe]) -> Vec<String> {
+    let nodes = probes
         .iter()
         .filter_map(|answer| answer.result.as_ref().ok());
-    // A former leader that is cut off from the others does not know of the next one.
+    // A partitioned former leader may not know of its successor.
     let leader = nodes
         .filter(|node| node.role == "leader")
         .max_by_key(|node| (node.epoch, node.term));
     let Some(leader) = leader else {
-        return vec!["no metadata node leads".into()];
+        return vec!["there is no metadata leader".into()];
     };
     let voters = leader.members.iter().filter(|member| member.voter).count();
     let up = leader
@@ -316,21 +320,26 @@ fn membership_lines(answers: &[Answer]) -> Vec<String> {
         .iter()
         .filter(|member| member.voter && member.reachable)
         .count();
-    let mut lines = vec![match up.checked_sub(voters / 2 + 1) {
+    let spare = up.checked_sub(voters / 2 + 1);
+    let voters = counted(voters as u64, "voter");
+    let mut lines = vec![match spare {
         Some(spare) => {
             format!(
-                "{up} of {voters} voters answer the leader; {spare} more may fail without stopping the cluster"
+                "the leader reaches {up} of {voters}; {spare} more can fail without stopping \
+                 the cluster"
             )
         }
         None => format!(
-            "{up} of {voters} voters answer, not a majority: the cluster is down until more are back"
+            "the leader reaches only {up} of {voters}; the cluster is unavailable until a \
+             majority is back"
         ),
     }];
     for member in leader.members.iter().filter(|member| !member.voter) {
         let name = escape(member.name.as_bytes());
-        let lag = member.lag;
+        let lag = counted(member.lag, "log entry");
         lines.push(format!(
-            "{name} has no vote yet and is {lag} entries behind: `dfsctl meta add` it again, or `dfsctl meta remove` it"
+            "{name} is a learner and is {lag} behind; run `dfsctl meta add` again, or `dfsctl \
+             meta remove`"
         ));
     }
     if let Some(restored) = &leader.restored {
@@ -340,18 +349,18 @@ fn membership_lines(answers: &[Answer]) -> Vec<String> {
             "restored from a backup"
         };
         lines.push(format!(
-            "the metadata was {how}: it is as of {} UTC",
-            utc(restored.as_of_ns)
+            "the metadata was {how} and reflects the state of {} UTC",
+            format_utc(restored.as_of_ns)
         ));
         lines.push(format!(
-            "{} copies of unknown chunks are kept on storage nodes; `dfsctl meta restore-finish` lets them be deleted",
-            restored.unknown_chunks
+            "garbage collection is suspended and keeps {}; run `dfsctl meta restore-finish` \
+             to resume it", counted(restored.orphan_chunks, "orphan replica")
         ));
     }
     lines
 }
 
-fn lines(answers: &[Answer]) -> Vec<String> {
+fn lines(probes: &[MetaProbe]) -> Vec<String> {
     let mut table = Table::new(&[
         ("NAME", Align::Left),
         ("ADDRESS", Align::Left),
@@ -366,7 +375,7 @@ fn lines(answers: &[Answer]) -> Vec<String> {
         ("FREE", Align::Right),
     ]);
     let mut errors = vec![];
-    for answer in answers {
+    for answer in probes {
         let address = escape(answer.address.as_bytes());
         match &answer.result {
             Err(error) => {
@@ -374,7 +383,7 @@ fn lines(answers: &[Answer]) -> Vec<String> {
                     [
                         "?",
                         &address,
-                        "NOT REACHABLE",
+                        "UNREACHABLE",
                         "",
                         "",
                         "",
@@ -415,9 +424,9 @@ fn lines(answers: &[Answer]) -> Vec<String> {
     let mut lines = table.lines();
     lines.extend(errors);
     lines.push(String::new());
-    lines.extend(membership_lines(answers));
+    lines.extend(membership_lines(probes));
     lines.extend(releases::lines(
-        &answers
+        &probes
             .iter()
             .filter_map(|answer| answer.result.as_ref().ok())
             .collect::<Vec<_>>(),
@@ -430,7 +439,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leader_with_the_highest_term_tells_how_many_voters_answer() {
+    fn membership_comes_from_leader_with_highest_term() {
         let leader = |term, reachable: &[bool]| {
             let member = |reachable: &bool| MetaMember {
                 voter: true,
@@ -444,19 +453,19 @@ mod tests {
                 members,
                 ..MetaStatusResponse::default()
             };
-            Answer {
+            MetaProbe {
                 address: String::new(),
                 result: Ok(node),
             }
         };
         let expected =
-            ["2 of 3 voters answer the leader; 0 more may fail without stopping the cluster"];
-        let mut answers = [
+            ["the leader reaches 2 of 3 voters; 0 more can fail without stopping the cluster"];
+        let mut probes = [
             leader(5, &[true, false, false]),
             leader(6, &[false, true, true]),
         ];
-        assert_eq!(membership_lines(&answers), expected);
-        answers.reverse();
-        assert_eq!(membership_lines(&answers), expected);
+        assert_eq!(membership_lines(&probes), expected);
+        probes.reverse();
+        assert_eq!(membership_lines(&probes), expected);
     }
 }

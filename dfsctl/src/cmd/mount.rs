@@ -1,11 +1,12 @@
-//! Mounts of this machine: `mount list`, `mount status`, `mount abort`, `mount upgrade`.
+//! Mounts of this machine: `mount list`, `mount status`, `mount abort` and `mount upgrade`.
 //!
-//! These verbs do not contact the cluster. The kernel lists the mounts, and each mount reports its state over a socket,
-//! even while the cluster is unreachable. A mount whose process does not answer is reported as such.
+//! These commands do not contact the cluster. The kernel lists the mounts, and each mount reports
+//! its state over a control socket, even while the cluster is unreachable.
 //!
-//! JSON: `list` and `status` print an array of `{path, source, device, state, pid?, report?}`; `state` is `serving`,
-//! `handing-over`, `cluster-away`, `not-responding`, `dead` or `unknown`, and `report` is
-//! [`dfs_client::mounts::Report`]. `abort` prints `{path, operations, detached}`, `upgrade` prints `{path, before: {pid, version}, now: {pid, version}}`.
+//! JSON: `list` and `status` print an array of `{path, source, device, state, pid?, report?}`;
+//! `state` is `serving`, `upgrading`, `disconnected`, `not-responding`, `dead` or `unknown`, and
+//! `report` is the status response of the mount. `abort` prints `{path, operations, detached}`, and
+//! `upgrade` prints `{path, before: {pid, version}, now: {pid, version}}`.
 
 use std::{
     io,
@@ -15,10 +16,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::mounts::{
-    self, ASK_ABORT, ASK_STATUS, ASK_UPGRADE, Aborted, Cache, Mounted, Report, Upgraded,
+use dfs_client::mount_control::{
+    self, ABORT_REQUEST, STATUS_REQUEST, UPGRADE_REQUEST, AbortResponse, CacheMode, MountEntry, MountStatus, UpgradeResponse,
 };
-use dfs_common::units::Span;
+use dfs_common::units::HumanDuration;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::{
@@ -29,28 +30,27 @@ use tokio::{
 
 use crate::{
     context::Context,
-    failure::Failure,
-    text::{Align, Table, bytes, counted, utc},
+    error::CliError,
+    format::{Align, Table, bytes, counted, format_utc},
 };
 
-/// Longest wait for the answer of a mount. The mount itself waits up to one second for the cluster. If its process has
-/// died, another one usually takes over within milliseconds.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest wait until a new process answers for an upgraded mount. The old process first stores everything that was
-/// written to open files.
+/// Timeout of a control request. The mount itself waits up to one second for the cluster. If its
+/// process has died, a new one usually takes over within milliseconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of an upgrade. The old process first flushes all open files.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Advice while a mount is being handed over.
-const KEEP_ALIVE: &str = "its process is storing what programs have written, so that another one can take over; do not kill it, \
-                          because what is not stored yet would be lost";
+/// Hint shown during a mount takeover.
+const TAKEOVER_HINT: &str = "the mount process is flushing open files so that a new process can take over; do not kill \
+ it, or unflushed data will be lost";
 /// Interval between checks whether a new process has taken over a mount.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// What the socket of a process that dies answers.
-const HUNG_UP: [io::ErrorKind; 3] = [
+/// Socket errors that indicate that the peer has exited.
+const PEER_EXITED: [io::ErrorKind; 3] = [
     io::ErrorKind::UnexpectedEof,
     io::ErrorKind::ConnectionReset,
     io::ErrorKind::BrokenPipe,
 ];
-/// Most operations of a mount that `status` prints.
+/// Maximum number of in-flight operations that `status` prints per mount.
 const OPERATIONS_SHOWN: usize = 20;
 
 /// `dfsctl mount`.
@@ -65,25 +65,25 @@ does. As a last resort, --detach also unmounts it.
 
 `upgrade` lets the installed program take over the mount from the running one: nothing is unmounted, and open files and
 locks are kept.")]
-pub struct Mount {
-    /// What to do.
+pub struct MountArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: MountVerb,
-    /// Directory of the status sockets [default: /run/dfs and the directories of all users]
+    pub verb: MountCommand,
+    /// Directory of the control sockets [default: /run/dfs and per user]
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR", global = true)]
     pub run_dir: Option<PathBuf>,
 }
 
-/// What to do with mounts.
+/// Subcommands of `dfsctl mount`.
 #[derive(Subcommand, Debug)]
-pub enum MountVerb {
+pub enum MountCommand {
     /// List the mounts of this machine
     List,
-    /// Show what one mount or all mounts are doing: operations in flight, memory, last error
+    /// Show in-flight operations, memory use and the last error of mounts
     Status(StatusArgs),
-    /// Make every operation that waits for a mount fail with EIO
+    /// Fail all pending operations of a mount with EIO
     Abort(Abort),
-    /// Let the installed version of mount.dfs take over a mount with all its open files
+    /// Switch a mount to the installed mount.dfs without unmounting it
     Upgrade(Upgrade),
 }
 
@@ -109,44 +109,44 @@ pub struct Abort {
     /// Mount point
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
-    /// Also unmount it, lazily, which works even if its process hangs
+    /// Also unmount it lazily, which works even if its process hangs
     #[arg(long)]
     pub detach: bool,
 }
 
-pub(super) fn run(context: &Context, args: &Mount) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
     let dirs = args
         .run_dir
         .clone()
-        .map_or_else(mounts::run_dirs, |dir| vec![dir]);
+        .map_or_else(mount_control::run_dirs, |dir| vec![dir]);
     match &args.verb {
-        MountVerb::List => list(context, &dirs),
-        MountVerb::Status(args) => status(context, &dirs, args),
-        MountVerb::Abort(args) => abort(context, &dirs, args),
-        MountVerb::Upgrade(args) => upgrade(context, &dirs, args),
+        MountCommand::List => list(context, &dirs),
+        MountCommand::Status(args) => status(context, &dirs, args),
+        MountCommand::Abort(args) => abort(context, &dirs, args),
+        MountCommand::Upgrade(args) => upgrade(context, &dirs, args),
     }
 }
 
 /// State of a mount.
 #[derive(Debug)]
-enum State {
-    /// The mount answered.
-    Answered(Box<Report>),
-    /// The process exists but does not answer.
-    Silent(Option<i32>),
-    /// The process has ended.
+enum MountState {
+    /// The mount responded.
+    Responding(Box<MountStatus>),
+    /// The process exists but does not respond.
+    Unresponsive(Option<i32>),
+    /// The process has exited.
     Dead,
     /// The mount has no socket in the known directories, or the socket cannot be used.
     Unknown(String),
 }
 
-impl State {
-    fn word(&self) -> &'static str {
+impl MountState {
+    fn name(&self) -> &'static str {
         match self {
-            Self::Answered(report) if report.is_handing_over => "handing-over",
-            Self::Answered(report) if report.is_reachable => "serving",
-            Self::Answered(_) => "cluster-away",
-            Self::Silent(_) => "not-responding",
+            Self::Responding(report) if report.is_upgrading => "upgrading",
+            Self::Responding(report) if report.is_reachable => "serving",
+            Self::Responding(_) => "disconnected",
+            Self::Unresponsive(_) => "not-responding",
             Self::Dead => "dead",
             Self::Unknown(_) => "unknown",
         }
@@ -155,21 +155,21 @@ impl State {
     fn advice(&self, path: &Path) -> Option<String> {
         let path = path.display();
         match self {
-            Self::Answered(report) if report.is_handing_over => Some(KEEP_ALIVE.to_owned()),
-            Self::Answered(report) => report.unreachable.as_ref().map(|why| {
+            Self::Responding(report) if report.is_upgrading => Some(TAKEOVER_HINT.to_owned()),
+            Self::Responding(report) => report.unreachable.as_ref().map(|why| {
                 format!(
-                    "no metadata leader answers ({why}): see `dfsctl meta status`; the mount recovers by itself, and \
-                     `dfsctl mount abort {path}` ends the operations that wait"
+                    "no metadata leader responds ({why}); see `dfsctl meta status`. The mount \
+                     recovers automatically, and `dfsctl mount abort {path}` fails the \
+                     pending operations"
                 )
             }),
-            Self::Silent(Some(pid)) => Some(format!(
-                "process {pid} does not answer; if an upgrade of the mount is in progress, wait: older versions do not answer \
-                 meanwhile; otherwise run `kill -9 {pid}`, and its supervisor starts another one; if it does not, run \
-                 `umount -l {path}`"
+            Self::Unresponsive(Some(pid)) => Some(format!(
+                "process {pid} does not respond; run `kill -9 {pid}` so that its supervisor \
+                 starts a new one, or run `umount -l {path}` if there is no supervisor"
             )),
-            Self::Silent(None) => Some(format!("its process does not answer; to unmount it anyway: umount -l {path}")),
+            Self::Unresponsive(None) => Some(format!("the mount process does not respond; run `umount -l {path}` to unmount it")),
             Self::Dead => {
-                Some(format!("its process has ended; free the mount point: umount -l {path}, and mount again"))
+                Some(format!("the mount process has exited; run `umount -l {path}` and mount again"))
             }
             Self::Unknown(why) => Some(why.clone()),
         }
@@ -177,20 +177,20 @@ impl State {
 }
 
 /// Mounts in the order of the mount table. Bind mounts of the same file system are listed once.
-fn find(path: Option<&Path>) -> Result<Vec<Mounted>, Failure> {
-    let mut all = mounts::mounted()
-        .map_err(|error| Failure::io("cannot read the table of mounts", &error))?;
+fn find(path: Option<&Path>) -> Result<Vec<MountEntry>, CliError> {
+    let mut all = mount_control::list_mounts()
+        .map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(path) = path {
         // Not with `canonicalize`, which would access the mount and could hang.
         let full =
-            std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
+            std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
         all.retain(|mounted| mounted.path == full);
         // If several file systems are mounted on a path, only the last one is visible.
         all.drain(..all.len().saturating_sub(1));
         if all.is_empty() {
             return Err(
-                Failure::not_found(format!("{} is not a dfs mount", full.display()))
-                    .hint("give the path as `dfsctl mount list` shows it"),
+                CliError::not_found(format!("{} is not a dfs mount", full.display()))
+                    .hint("use the path that `dfsctl mount list` shows"),
             );
         }
     }
@@ -199,76 +199,76 @@ fn find(path: Option<&Path>) -> Result<Vec<Mounted>, Failure> {
     Ok(all)
 }
 
-/// Sends a question over the socket of a mount and returns the answer. If the process of the mount has ended, waits for
-/// the next one.
-async fn ask<T: DeserializeOwned>(
+/// Sends a request to the control socket of a mount. If the mount process has exited, waits for its
+/// successor.
+async fn send_request<T: DeserializeOwned>(
     dirs: &[PathBuf],
-    mounted: &Mounted,
-    question: &str,
-) -> Result<T, State> {
-    let end = Instant::now() + ANSWER_TIMEOUT;
+    mounted: &MountEntry,
+    request: &str,
+) -> Result<T, MountState> {
+    let end = Instant::now() + RESPONSE_TIMEOUT;
     loop {
-        match ask_once(dirs, mounted, question).await {
-            Err(State::Dead) if Instant::now() < end => sleep(POLL_INTERVAL).await,
+        match try_request(dirs, mounted, request).await {
+            Err(MountState::Dead) if Instant::now() < end => sleep(POLL_INTERVAL).await,
             answer => return answer,
         }
     }
 }
 
-async fn ask_once<T: DeserializeOwned>(
+async fn try_request<T: DeserializeOwned>(
     dirs: &[PathBuf],
-    mounted: &Mounted,
-    question: &str,
-) -> Result<T, State> {
-    let sockets = dirs.iter().map(|dir| mounts::socket(dir, mounted.device));
-    let mut trouble =
-        State::Unknown("no status socket was found for it; check --run-dir".to_owned());
+    mounted: &MountEntry,
+    request: &str,
+) -> Result<T, MountState> {
+    let sockets = dirs.iter().map(|dir| mount_control::socket(dir, mounted.device));
+    let mut last_state =
+        MountState::Unknown("cannot find the control socket of the mount; check --run-dir".to_owned());
     for path in sockets {
         let mut stream = match UnixStream::connect(&path).await {
             Ok(stream) => stream,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                trouble = State::Dead;
+                last_state = MountState::Dead;
                 continue;
             }
             Err(error) => {
-                trouble = State::Unknown(format!("{}: {error}", path.display()));
+                last_state = MountState::Unknown(format!("{}: {error}", path.display()));
                 continue;
             }
         };
         let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
         let exchange = async {
-            stream.write_all(format!("{question}\n").as_bytes()).await?;
+            stream.write_all(format!("{request}\n").as_bytes()).await?;
             let mut text = String::new();
             stream.read_to_string(&mut text).await?;
             serde_json::from_str(&text).map_err(io::Error::from)
         };
-        let limit = if question == ASK_UPGRADE {
+        let limit = if request == UPGRADE_REQUEST {
             UPGRADE_TIMEOUT
         } else {
-            ANSWER_TIMEOUT
+            RESPONSE_TIMEOUT
         };
         return match timeout(limit, exchange).await {
             Ok(Ok(answer)) => Ok(answer),
-            // It died while it was asked.
-            Ok(Err(error)) if HUNG_UP.contains(&error.kind()) => Err(State::Dead),
-            Ok(Err(error)) => Err(State::Unknown(format!(
-                "{} gave an invalid answer: {error}",
+            // The process exited during the request.
+            Ok(Err(error)) if PEER_EXITED.contains(&error.kind()) => Err(MountState::Dead),
+            Ok(Err(error)) => Err(MountState::Unknown(format!(
+                "invalid response from {}: {error}",
                 path.display()
             ))),
-            Err(_) => Err(State::Silent(pid)),
+            Err(_) => Err(MountState::Unresponsive(pid)),
         };
     }
-    Err(trouble)
+    Err(last_state)
 }
 
-async fn state(dirs: &[PathBuf], mounted: &Mounted) -> State {
-    ask(dirs, mounted, ASK_STATUS)
+async fn state(dirs: &[PathBuf], mounted: &MountEntry) -> MountState {
+    send_request(dirs, mounted, STATUS_REQUEST)
         .await
-        .map_or_else(|state| state, |report| State::Answered(Box::new(report)))
+        .map_or_else(|state| state, |report| MountState::Responding(Box::new(report)))
 }
 
-fn states(context: &Context, dirs: &[PathBuf], found: Vec<Mounted>) -> Vec<(Mounted, State)> {
+fn states(context: &Context, dirs: &[PathBuf], found: Vec<MountEntry>) -> Vec<(MountEntry, MountState)> {
     context.block_on(async {
         let mut states = Vec::with_capacity(found.len());
         for mounted in found {
@@ -279,28 +279,28 @@ fn states(context: &Context, dirs: &[PathBuf], found: Vec<Mounted>) -> Vec<(Moun
     })
 }
 
-fn to_json(mounted: &Mounted, state: &State) -> Value {
+fn to_json(mounted: &MountEntry, state: &MountState) -> Value {
     let mut object = json!({
         "path": mounted.path.to_string_lossy(),
         "source": mounted.source,
         "device": mounted.device,
-        "state": state.word(),
+        "state": state.name(),
     });
     match state {
-        State::Answered(report) => {
+        MountState::Responding(report) => {
             object["pid"] = json!(report.pid);
             object["report"] = json!(report);
         }
-        State::Silent(Some(pid)) => object["pid"] = json!(pid),
-        State::Silent(None) | State::Dead | State::Unknown(_) => {}
+        MountState::Unresponsive(Some(pid)) => object["pid"] = json!(pid),
+        MountState::Unresponsive(None) | MountState::Dead | MountState::Unknown(_) => {}
     }
     object
 }
 
-fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
+fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), CliError> {
     let states = states(context, dirs, find(None)?);
     if context.out.json {
-        return context.out.value(
+        return context.out.print_json(
             &states
                 .iter()
                 .map(|(mounted, state)| to_json(mounted, state))
@@ -316,12 +316,12 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
     ]);
     for (mounted, state) in &states {
         let (pid, waiting) = match state {
-            State::Answered(report) => (
+            MountState::Responding(report) => (
                 report.pid.to_string(),
-                report.operations_waiting.to_string(),
+                report.operations_in_flight.to_string(),
             ),
-            State::Silent(Some(pid)) => (pid.to_string(), "?".to_owned()),
-            State::Silent(None) | State::Dead | State::Unknown(_) => {
+            MountState::Unresponsive(Some(pid)) => (pid.to_string(), "?".to_owned()),
+            MountState::Unresponsive(None) | MountState::Dead | MountState::Unknown(_) => {
                 ("-".to_owned(), "-".to_owned())
             }
         };
@@ -329,7 +329,7 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
         table.row(vec![
             path,
             mounted.source.clone(),
-            state.word().to_owned(),
+            state.name().to_owned(),
             pid,
             waiting,
         ]);
@@ -337,10 +337,10 @@ fn list(context: &Context, dirs: &[PathBuf]) -> Result<(), Failure> {
     context.out.lines(&table.lines())
 }
 
-fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), Failure> {
+fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), CliError> {
     let states = states(context, dirs, find(args.path.as_deref())?);
     if context.out.json {
-        context.out.value(
+        context.out.print_json(
             &states
                 .iter()
                 .map(|(mounted, state)| to_json(mounted, state))
@@ -353,13 +353,13 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
     }
     let bad: Vec<_> = states
         .iter()
-        .filter(|(_, state)| state.word() != "serving")
+        .filter(|(_, state)| state.name() != "serving")
         .collect();
     match bad.as_slice() {
         [] => Ok(()),
         [(mounted, state), ..] => {
             let failure =
-                Failure::unhealthy(format!("{} is {}", mounted.path.display(), state.word()));
+                CliError::unhealthy(format!("{} is {}", mounted.path.display(), state.name()));
             Err(match state.advice(&mounted.path) {
                 Some(advice) => failure.hint(advice),
                 None => failure,
@@ -368,50 +368,50 @@ fn status(context: &Context, dirs: &[PathBuf], args: &StatusArgs) -> Result<(), 
     }
 }
 
-fn lines(mounted: &Mounted, state: &State) -> Vec<String> {
+fn lines(mounted: &MountEntry, state: &MountState) -> Vec<String> {
     let mut lines = vec![format!(
         "{}  {}  {}",
         mounted.path.display(),
         mounted.source,
-        state.word()
+        state.name()
     )];
-    let State::Answered(report) = state else {
+    let MountState::Responding(report) = state else {
         return lines;
     };
-    let span = |seconds: u64| Span(Duration::from_secs(seconds)).to_string();
+    let span = |seconds: u64| HumanDuration(Duration::from_secs(seconds)).to_string();
     lines.push(format!(
-        "  process    {} (version {}), for {}",
+        "  process    {} (version {}), up {}",
         report.pid,
         report.version,
-        span(report.age_s)
+        span(report.uptime_s)
     ));
-    lines.push(format!("  supervisor {}", supervisor_words(report)));
+    lines.push(format!("  supervisor {}", describe_supervisor(report)));
     if let Some(why) = &report.unreachable {
-        lines.push(format!("  cluster    away: {why}"));
+        lines.push(format!("  cluster    unreachable: {why}"));
     } else {
-        lines.push("  cluster    answers".to_owned());
+        lines.push("  cluster    reachable".to_owned());
     }
     lines.push(format!(
-        "  memory     {} of {} in use, at most {} so far",
+        "  memory     {} of {} in use, peak {}",
         bytes(report.memory_used_bytes),
         bytes(report.memory_max_bytes),
         bytes(report.memory_peak_bytes)
     ));
-    lines.push(format!("  cache      {}", cache_words(report.cache)));
+    lines.push(format!("  cache      {}", describe_cache(report.cache)));
     lines.push(format!(
-        "  so far     {}, {} refused, {} failed",
+        "  total      {}, {} rejected, {} failed",
         counted(report.requests, "operation"),
-        report.refused,
+        report.rejected,
         report.failed
     ));
-    if let Some(why) = &report.upgrade_refused {
+    if let Some(why) = &report.upgrade_error {
         lines.push(format!("  upgrade    {why}"));
     }
     if let Some(why) = &report.log_error {
-        lines.push(format!("  log        none: {why}"));
+        lines.push(format!("  log        unavailable: {why}"));
     }
     if let Some(error) = &report.last_error {
-        let at = utc(i64::try_from(error.at_s)
+        let at = format_utc(i64::try_from(error.at_s)
             .unwrap_or(i64::MAX)
             .saturating_mul(1_000_000_000));
         lines.push(format!(
@@ -421,10 +421,10 @@ fn lines(mounted: &Mounted, state: &State) -> Vec<String> {
     }
     lines.push(format!(
         "  waiting    {}",
-        counted(report.operations_waiting, "operation")
+        counted(report.operations_in_flight, "operation")
     ));
     for operation in report.operations.iter().take(OPERATIONS_SHOWN) {
-        let age = Span(Duration::from_millis(operation.age_ms));
+        let age = HumanDuration(Duration::from_millis(operation.age_ms));
         lines.push(format!(
             "    {age} {} of inode {} for process {}",
             operation.name, operation.ino, operation.pid
@@ -433,43 +433,44 @@ fn lines(mounted: &Mounted, state: &State) -> Vec<String> {
     lines
 }
 
-fn supervisor_words(report: &Report) -> String {
+fn describe_supervisor(report: &MountStatus) -> String {
     match (report.is_supervised, report.predecessors) {
-        (false, _) => "none: if the process dies, so does the mount".to_owned(),
-        (true, 0) => "another process takes over if this one dies".to_owned(),
+        (false, _) => "none; the mount fails if its process dies".to_owned(),
+        (true, 0) => "running; a new process takes over if this one dies".to_owned(),
         (true, count) => format!(
-            "this process took over from the one before ({} so far)",
+            "running; {} so far",
             counted(count, "takeover")
         ),
     }
 }
 
-fn cache_words(cache: Cache) -> String {
+fn describe_cache(cache: CacheMode) -> String {
     match cache {
-        Cache::Leased => {
-            "names and attributes are cached: the cluster reports changes by other clients"
+        CacheMode::Leased => {
+            "names and attributes are cached until the cluster invalidates them"
                 .to_owned()
         }
-        Cache::Brief => "names and attributes are cached for the time set by `cache=`".to_owned(),
-        Cache::Lost { since_ms } => {
-            let since = Span(Duration::from_millis(since_ms));
+        CacheMode::Brief => "names and attributes are cached for a fixed timeout".to_owned(),
+        CacheMode::Lost { since_ms } => {
+            let since = HumanDuration(Duration::from_millis(since_ms));
             format!(
-                "older cache entries were dropped: the cluster has not reported changes by others for {since}"
+                "the cache was invalidated because no change notification has arrived for \
+                 {since}"
             )
         }
     }
 }
 
-fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), Failure> {
+fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), CliError> {
     let mounted = find(Some(&args.path))?
         .pop()
-        .expect("find refuses when there is none");
-    let asked = context.block_on(ask::<Aborted>(dirs, &mounted, ASK_ABORT));
+        .expect("find fails if there is no such mount");
+    let asked = context.block_on(send_request::<AbortResponse>(dirs, &mounted, ABORT_REQUEST));
     let operations = asked.as_ref().map_or(0, |aborted| aborted.operations);
     if let Err(state) = &asked
         && !args.detach
     {
-        let failure = Failure::local(format!("{} is {}", mounted.path.display(), state.word()));
+        let failure = CliError::local(format!("{} is {}", mounted.path.display(), state.name()));
         return Err(failure.hint(state.advice(&mounted.path).unwrap_or_default()));
     }
     if args.detach {
@@ -479,76 +480,77 @@ fn abort(context: &Context, dirs: &[PathBuf], args: &Abort) -> Result<(), Failur
         let path = mounted.path.to_string_lossy();
         return context
             .out
-            .value(&json!({ "path": path, "operations": operations, "detached": args.detach }));
+            .print_json(&json!({ "path": path, "operations": operations, "detached": args.detach }));
     }
     let detached = if args.detach {
-        ", and the mount is detached"
+        " and detached the mount"
     } else {
         ""
     };
     context.out.line(format!(
-        "{} ended with EIO{detached}",
+        "aborted {} with EIO{detached}",
         counted(operations, "operation")
     ))
 }
 
-fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), Failure> {
+fn upgrade(context: &Context, dirs: &[PathBuf], args: &Upgrade) -> Result<(), CliError> {
     let mounted = find(Some(&args.path))?
         .pop()
-        .expect("find refuses when there is none");
-    let told = |state: &State| {
-        let failure = Failure::local(format!("{} is {}", mounted.path.display(), state.word()));
+        .expect("find fails if there is no such mount");
+    let state_error = |state: &MountState| {
+        let failure = CliError::local(format!("{} is {}", mounted.path.display(), state.name()));
         failure.hint(state.advice(&mounted.path).unwrap_or_default())
     };
     let (before, now) = context.block_on(async {
-        let before = ask::<Report>(dirs, &mounted, ASK_STATUS).await.map_err(|state| told(&state))?;
-        if before.is_handing_over {
-            return Err(told(&State::Answered(Box::new(before))));
+        let before = send_request::<MountStatus>(dirs, &mounted, STATUS_REQUEST).await.map_err(|state| state_error(&state))?;
+        if before.is_upgrading {
+            return Err(state_error(&MountState::Responding(Box::new(before))));
         }
-        let answer = ask::<Upgraded>(dirs, &mounted, ASK_UPGRADE).await.map_err(|state| match state {
-            // It has just answered, so it is busy and not dead.
-            State::Silent(_) => {
+        let answer = send_request::<UpgradeResponse>(dirs, &mounted, UPGRADE_REQUEST).await.map_err(|state| match state {
+            // The process has just responded, so it is busy, not hung.
+            MountState::Unresponsive(_) => {
                 let path = mounted.path.display();
-let limit = Span(UPGRADE_TIMEOUT);
-                let failure = Failure::local(format!("{path} is still being handed over after {limit}"));
-                failure.hint(format!("{KEEP_ALIVE}; when it is done, `dfsctl mount status {path}` shows another process; if it shows this one, the log \
-                     of the mount says why"))
+let limit = HumanDuration(UPGRADE_TIMEOUT);
+                let failure = CliError::local(format!("the upgrade of {path} is still in progress after {limit}"));
+                failure.hint(format!("{TAKEOVER_HINT}. `dfsctl mount status {path}` shows a new pid when it is done; \
+                 otherwise see the log of the mount"))
             }
-            state => told(&state),
+            state => state_error(&state),
         })?;
-        if let Some(why) = answer.refused {
+        if let Some(why) = answer.error {
             let failure =
-                Failure::local(format!("{} stays with process {}: {why}", mounted.path.display(), before.pid));
+                CliError::local(format!("cannot upgrade {} (process {}): {why}", mounted.path.display(), before.pid));
             return Err(failure.hint("nothing was changed; try again, or unmount and mount again"));
         }
         let next = async {
             loop {
-                match ask::<Report>(dirs, &mounted, ASK_STATUS).await {
+                match send_request::<MountStatus>(dirs, &mounted, STATUS_REQUEST).await {
                     Ok(now) if now.pid != before.pid => return now,
                     Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         };
         let now = timeout(UPGRADE_TIMEOUT, next).await.map_err(|_| {
-            let failure = Failure::local(format!("no process has taken {} over yet", mounted.path.display()));
-            failure.hint("the log of the mount says why (-o log_file=FILE); `dfsctl mount status` shows how it is")
+            let failure = CliError::local(format!("no new process has taken over {} yet", mounted.path.display()));
+            failure.hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
         })?;
-        if let Some(why) = &now.upgrade_refused {
+        if let Some(why) = &now.upgrade_error {
             let path = mounted.path.display();
             let failure =
-                Failure::local(format!("{path} is still served by the old program, process {}: {why}", now.pid));
+                CliError::local(format!("{path} is still served by the old version, process {}: {why}", now.pid));
             return Err(
-                failure.hint("open files and locks are as they were; to change the program, unmount and mount again")
+                failure.hint("open files and locks are unaffected; to change the version, unmount and \
+                 mount again")
             );
         }
         Ok((before, now))
     })?;
     if context.out.json {
-        let process = |report: &Report| json!({ "pid": report.pid, "version": report.version });
+        let process = |report: &MountStatus| json!({ "pid": report.pid, "version": report.version });
         let path = mounted.path.to_string_lossy();
         return context
             .out
-            .value(&json!({ "path": path, "before": process(&before), "now": process(&now) }));
+            .print_json(&json!({ "path": path, "before": process(&before), "now": process(&now) }));
     }
     context.out.line(format!(
         "process {} (version {}) has handed {} over to process {} (version {})",
@@ -561,7 +563,7 @@ let limit = Span(UPGRADE_TIMEOUT);
 }
 
 /// Unmounts lazily, which does not involve the process of the mount.
-fn detach(path: &Path) -> Result<(), Failure> {
+fn detach(path: &Path) -> Result<(), CliError> {
     let mut words = String::new();
     for (program, flags) in [("umount", &["-l"][..]), ("fusermount3", &["-u", "-z"])] {
         match Command::new(program)
@@ -576,7 +578,7 @@ fn detach(path: &Path) -> Result<(), Failure> {
             Err(error) => words = format!("{program}: {error}"),
         }
     }
-    Err(Failure::local(format!(
+    Err(CliError::local(format!(
         "cannot unmount {}: {words}",
         path.display()
     )))

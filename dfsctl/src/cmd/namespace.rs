@@ -1,9 +1,9 @@
-//! Reads the namespace: `ls`, `stat`, `cat`.
+//! Commands that read the namespace: `ls`, `stat` and `cat`.
 //!
-//! JSON: `ls` prints an array with one entry per line. Entries are as in `stat`, but without the layout: `{name, ino,
-//! kind, mode, mode_octal, uid, gid, size, nlink, atime_ns, mtime_ns, ctime_ns, file_id, generation, target}`. `stat`
-//! prints `path` instead of `name` and for files adds `layout: {chunk_size, chunks, holes, copies: {"3": 17}, nodes:
-//! [..]}`.
+//! JSON: `ls` prints an array with one entry per line: `{name, ino, kind, mode, mode_octal, uid,
+//! gid, size, nlink, atime_ns, mtime_ns, ctime_ns, file_id, generation, target}`. `stat` prints
+//! `path` instead of `name` and for files adds `layout: {chunk_size, chunks, holes, replicas: {"3":
+//! 17}, nodes: [..]}`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,26 +12,26 @@ use std::{
 };
 
 use clap::Args;
-use dfs_client::{Dfs, DirEntry};
-use dfs_common::{Attr, FileKind, Layout, node::NodeState, units::utc};
+use dfs_client::{Client, DirEntry};
+use dfs_common::{Attr, FileKind, Layout, node::NodeState, units::format_utc};
 use dfs_proto::convert::NodeAddress;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, On, cluster_path},
-    failure::Failure,
+    context::{Context, PathContext, cluster_path},
+    error::CliError,
     output::Output,
-    text::{Align, Table, bytes, counted, escape, json_name},
+    format::{Align, Table, bytes, counted, escape, json_name},
 };
 
-/// Entries per request: the most that a server returns.
+/// Entries per request; the server's maximum.
 const PAGE: u32 = 4096;
 /// Bytes per read of `cat`.
 const READ_BYTES: usize = 1 << 20;
 
 /// `dfsctl ls`.
 #[derive(Args, Debug)]
-pub struct Ls {
+pub struct LsArgs {
     /// Show kind, permissions, owner, size and time
     #[arg(short)]
     pub long: bool,
@@ -42,7 +42,7 @@ pub struct Ls {
 
 /// `dfsctl stat`.
 #[derive(Args, Debug)]
-pub struct Stat {
+pub struct StatArgs {
     /// File or directory
     #[arg(value_name = "PATH")]
     pub path: OsString,
@@ -50,20 +50,20 @@ pub struct Stat {
 
 /// `dfsctl cat`.
 #[derive(Args, Debug)]
-pub struct Cat {
+pub struct CatArgs {
     /// File
     #[arg(value_name = "PATH")]
     pub path: OsString,
 }
 
-pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
+pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    let printer = Printer {
+    let printer = DirPrinter {
         out: context.out,
         long: args.long,
     };
-    context.with_dfs(async |dfs| {
-        let attr = dfs.resolve(&path).await.on("cannot list", &path)?;
+    context.with_client(async |dfs| {
+        let attr = dfs.resolve(&path).await.context("cannot list", &path)?;
         let mut first = true;
         if context.out.json {
             context.out.line("[")?;
@@ -74,7 +74,7 @@ pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
                 let page = dfs
                     .readdir(attr.ino, &after, PAGE, args.long || context.out.json)
                     .await;
-                let page = page.on("cannot list", &path)?;
+                let page = page.context("cannot list", &path)?;
                 printer.print(dfs, &page.entries, &mut first).await?;
                 match page.entries.last() {
                     Some(last) if !page.end => after.clone_from(&last.name),
@@ -98,20 +98,20 @@ pub(super) fn ls(context: &Context, args: &Ls) -> Result<(), Failure> {
     })
 }
 
-struct Printer {
+struct DirPrinter {
     out: Output,
     long: bool,
 }
 
-impl Printer {
+impl DirPrinter {
     /// Prints a page of a directory. Each page is aligned on its own, so that memory use does not depend on the number
     /// of entries.
     async fn print(
         &self,
-        dfs: &Dfs,
+        dfs: &Client,
         entries: &[DirEntry],
         first: &mut bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         if self.out.json {
             return self.print_json(dfs, entries, first).await;
         }
@@ -142,7 +142,7 @@ impl Printer {
                 attr.uid.to_string(),
                 attr.gid.to_string(),
                 attr.size.to_string(),
-                utc(attr.mtime_ns),
+                format_utc(attr.mtime_ns),
                 name,
             ]);
         }
@@ -150,13 +150,13 @@ impl Printer {
     }
 }
 
-impl Printer {
+impl DirPrinter {
     async fn print_json(
         &self,
-        dfs: &Dfs,
+        dfs: &Client,
         entries: &[DirEntry],
         first: &mut bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let mut lines = Vec::with_capacity(entries.len());
         for entry in entries {
             let mut object = Map::new();
@@ -185,10 +185,10 @@ fn short(entry: &DirEntry) -> String {
 }
 
 async fn add_target(
-    dfs: &Dfs,
+    dfs: &Client,
     object: &mut Map<String, Value>,
     attr: &Attr,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if attr.kind == FileKind::Symlink {
         let target = dfs.readlink(attr.ino).await?;
         json_name(object, "target", &target);
@@ -196,27 +196,27 @@ async fn add_target(
     Ok(())
 }
 
-pub(super) fn stat(context: &Context, args: &Stat) -> Result<(), Failure> {
+pub(super) fn stat(context: &Context, args: &StatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    context.with_dfs(async |dfs| {
-        let attr = dfs.resolve(&path).await.on("cannot stat", &path)?;
+    context.with_client(async |dfs| {
+        let attr = dfs.resolve(&path).await.context("cannot stat", &path)?;
         let mut object = Map::new();
         json_name(&mut object, "path", &[b"/", path.as_slice()].concat());
         attr_json(&mut object, &attr);
         add_target(dfs, &mut object, &attr).await?;
         let layout = match attr.file_id {
             Some(_) => {
-                let (_, layout, nodes) = dfs.layout(attr.ino).await.on("cannot stat", &path)?;
-                Some(Spread::new(&layout, &nodes))
+                let (_, layout, nodes) = dfs.layout(attr.ino).await.context("cannot stat", &path)?;
+                Some(LayoutSummary::new(&layout, &nodes))
             }
             None => None,
         };
         if context.out.json {
             object.insert(
                 "layout".into(),
-                layout.as_ref().map_or(Value::Null, Spread::json),
+                layout.as_ref().map_or(Value::Null, LayoutSummary::json),
             );
-            return context.out.value(&object);
+            return context.out.print_json(&object);
         }
         context.out.lines(&stat_lines(
             &path,
@@ -231,7 +231,7 @@ fn stat_lines(
     path: &[u8],
     attr: &Attr,
     target: Option<&Value>,
-    layout: Option<&Spread>,
+    layout: Option<&LayoutSummary>,
 ) -> Vec<String> {
     let mut table = Table::bare(&[Align::Left, Align::Left]);
     let mut row = |key: &str, value: String| table.row(vec![key.into(), value]);
@@ -242,9 +242,9 @@ fn stat_lines(
     row("owner", format!("{}:{}", attr.uid, attr.gid));
     row("links", attr.nlink.to_string());
     row("inode", attr.ino.to_string());
-    row("modified", format!("{} UTC", utc(attr.mtime_ns)));
-    row("changed", format!("{} UTC", utc(attr.ctime_ns)));
-    row("accessed", format!("{} UTC", utc(attr.atime_ns)));
+    row("modified", format!("{} UTC", format_utc(attr.mtime_ns)));
+    row("changed", format!("{} UTC", format_utc(attr.ctime_ns)));
+    row("accessed", format!("{} UTC", format_utc(attr.atime_ns)));
     if let Some(target) = target.and_then(Value::as_str) {
         row("target", escape(target.as_bytes()));
     }
@@ -252,26 +252,26 @@ fn stat_lines(
         row("file id", id.to_string());
     }
     if let Some(layout) = layout {
-        row("chunks", layout.words());
+        row("chunks", layout.describe());
     }
     table.lines()
 }
 
 /// How the chunks of a file are distributed.
-struct Spread {
+struct LayoutSummary {
     chunk_size: u32,
     chunks: u64,
     holes: u64,
-    copies: BTreeMap<usize, u64>,
+    replicas: BTreeMap<usize, u64>,
     nodes: BTreeSet<String>,
 }
 
-impl Spread {
+impl LayoutSummary {
     fn new(layout: &Layout, nodes: &[NodeAddress]) -> Self {
         let Layout::Replicated {
             chunk_size, chunks, ..
         } = layout;
-        // The copies of a dead node stay recorded in case it returns, but do not count until then.
+        // The replicas of a dead node stay recorded in case it returns, but are not live.
         let living: Vec<&NodeAddress> = nodes
             .iter()
             .filter(|node| node.state != NodeState::Dead)
@@ -280,7 +280,7 @@ impl Spread {
             chunk_size: *chunk_size,
             chunks: 0,
             holes: 0,
-            copies: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             nodes: living.iter().map(|node| node.name.clone()).collect(),
         };
         for chunk in chunks {
@@ -288,34 +288,34 @@ impl Spread {
                 spread.holes += 1;
             } else {
                 spread.chunks += 1;
-                let copies = chunk
+                let replicas = chunk
                     .replicas
                     .iter()
                     .filter(|id| living.iter().any(|node| node.id == **id))
                     .count();
-                *spread.copies.entry(copies).or_default() += 1;
+                *spread.replicas.entry(replicas).or_default() += 1;
             }
         }
         spread
     }
 
     fn json(&self) -> Value {
-        let copies: Map<String, Value> = self
-            .copies
+        let replicas: Map<String, Value> = self
+            .replicas
             .iter()
             .map(|(n, count)| (n.to_string(), (*count).into()))
             .collect();
         json!({
-            "chunk_size": self.chunk_size, "chunks": self.chunks, "holes": self.holes, "copies": copies, "nodes": self.nodes,
+            "chunk_size": self.chunk_size, "chunks": self.chunks, "holes": self.holes, "replicas": replicas, "nodes": self.nodes,
         })
     }
 
-    fn words(&self) -> String {
-        let copies = self
-            .copies
+    fn describe(&self) -> String {
+        let replicas = self
+            .replicas
             .iter()
-            .map(|(n, count)| format!("{count} with {}", copies_word(*n)));
-        let mut parts: Vec<String> = copies.collect();
+            .map(|(n, count)| format!("{count} with {}", counted(*n as u64, "replica")));
+        let mut parts: Vec<String> = replicas.collect();
         if self.holes > 0 {
             parts.push(counted(self.holes, "hole"));
         }
@@ -338,35 +338,27 @@ impl Spread {
     }
 }
 
-fn copies_word(count: usize) -> String {
-    if count == 1 {
-        "1 copy".into()
-    } else {
-        format!("{count} copies")
-    }
-}
-
-pub(super) fn cat(context: &Context, args: &Cat) -> Result<(), Failure> {
+pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    context.with_dfs(async |dfs| {
-        let attr = dfs.resolve(&path).await.on("cannot read", &path)?;
+    context.with_client(async |dfs| {
+        let attr = dfs.resolve(&path).await.context("cannot read", &path)?;
         if attr.kind != FileKind::File {
             let code = match attr.kind {
                 FileKind::Directory => dfs_common::ErrorCode::IsDirectory,
                 _ => dfs_common::ErrorCode::InvalidArgument,
             };
-            return Err(Failure::of(
+            return Err(CliError::from_code(
                 code,
-                format!("/{} is a {}", escape(&path), kind_name(attr.kind)),
+                format!("cannot read /{}: it is a {}", escape(&path), kind_name(attr.kind)),
             ));
         }
-        let reader = dfs.open_reader(attr.ino).await.on("cannot read", &path)?;
+        let reader = dfs.open_reader(attr.ino).await.context("cannot read", &path)?;
         let mut offset = 0;
         while offset < reader.size() {
             let pieces = reader
                 .read_at(offset, READ_BYTES)
                 .await
-                .on("cannot read", &path)?;
+                .context("cannot read", &path)?;
             let before = offset;
             for piece in &pieces {
                 offset += piece.len() as u64;
@@ -375,7 +367,7 @@ pub(super) fn cat(context: &Context, args: &Cat) -> Result<(), Failure> {
                 io::stdout()
                     .lock()
                     .write_all(piece)
-                    .map_err(|error| Failure::stdout(&error))?;
+                    .map_err(|error| CliError::stdout(&error))?;
             }
             if offset == before {
                 break;
@@ -384,7 +376,7 @@ pub(super) fn cat(context: &Context, args: &Cat) -> Result<(), Failure> {
         io::stdout()
             .lock()
             .flush()
-            .map_err(|error| Failure::stdout(&error))
+            .map_err(|error| CliError::stdout(&error))
     })
 }
 
@@ -487,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_is_counted_by_copies() {
+    fn layout_summary_counts_live_replicas() {
         let chunk = |replicas: &[u32]| ChunkRef {
             id: ChunkId([1; 32]),
             length: 1,
@@ -517,16 +509,17 @@ mod tests {
             node(3, NodeState::Draining),
             node(4, NodeState::Dead),
         ];
-        let spread = Spread::new(&layout, &nodes);
+        let spread = LayoutSummary::new(&layout, &nodes);
         assert_eq!(
-            spread.words(),
-            "3 of at most 4.00 MiB: 1 with 2 copies, 2 with 3 copies, 1 hole; on n1, n2, n3"
+            spread.describe(),
+            "3 of at most 4.00 MiB: 1 with 2 replicas, 2 with 3 replicas, 1 hole; on n1, n2, \
+             n3"
         );
-        assert_eq!(spread.json()["copies"]["3"], 2);
+        assert_eq!(spread.json()["replicas"]["3"], 2);
     }
 
     #[test]
-    fn entries_have_the_promised_fields() {
+    fn entry_json_has_documented_fields() {
         let mut object = Map::new();
         attr_json(&mut object, &attr(FileKind::File, 0o644));
         assert_eq!(object["kind"], "file");

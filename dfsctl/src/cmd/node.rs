@@ -1,48 +1,50 @@
-//! Administration of a storage node: `node drain`, `node undrain`, `node maintenance`, `node remove`.
+//! Administration of storage nodes: `node drain`, `node undrain`, `node maintenance` and `node
+//! remove`.
 //!
-//! JSON: `{node, verb, dry_run, done, impact, obstacles, warnings}`. `node` is as in `dfsctl nodes --json`. `impact` is
-//! the effect that the absence of the node would have had before the change: `{holds, under_replicated, endangered,
-//! lost, to_copy, room_bytes, targets, lost_paths, lost_files, endangered_paths, endangered_files, more_files,
-//! partial}`, where each of the first five is `{chunks, bytes}`. If one of the paths is not UTF-8, `lost_paths_hex` or
-//! `endangered_paths_hex` has the bytes of all. With `--dry-run` the exit code is that of the real command.
+//! JSON: `{node, action, dry_run, done, impact, blockers, warnings}`. `node` is as in `dfsctl node
+//! list --json`. `impact` is the effect that losing the node would have had before the change:
+//! `{stored, under_replicated, endangered, lost, to_copy, free_bytes, targets, lost_paths,
+//! lost_files, endangered_paths, endangered_files, more_files, partial}`, where each of the first
+//! five is `{chunks, bytes}`. If a path is not UTF-8, `lost_paths_hex` or `endangered_paths_hex`
+//! has the bytes of all paths. With `--dry-run` the exit code is that of the real command.
 
 use clap::{Args, Subcommand};
-use dfs_common::{ErrorCode, units::Span};
-use dfs_proto::v1::{self, NodeVerb as Wire};
+use dfs_common::{ErrorCode, units::HumanDuration};
+use dfs_proto::v1::{self, NodeAction as Wire};
 use serde_json::{Map, Value, json};
 
 use crate::{
     context::Context,
-    failure::Failure,
+    error::CliError,
     health,
-    text::{bytes, counted, escape, json_names, utc},
+    format::{bytes, counted, escape, json_names, format_utc},
 };
 
 /// `dfsctl node`.
 #[derive(Args, Debug)]
-pub struct Node {
-    /// What to do.
+pub struct NodeArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: NodeVerb,
+    pub verb: NodeCommand,
 }
 
-/// What to do with a storage node.
+/// Subcommands of `dfsctl node`.
 #[derive(Subcommand, Debug)]
-pub enum NodeVerb {
-    /// Empty a node: it gets no new chunks, and every chunk on it is copied elsewhere
+pub enum NodeCommand {
+    /// Stop placing chunks on a node and copy its chunks to other nodes
     Drain(Drain),
     /// Cancel a drain and return the node to service
     Undrain(Drain),
-    /// Allow a node to be offline for a while without starting repairs
+    /// Allow a node to be offline temporarily without triggering repair
     Maintenance(Maintenance),
-    /// Remove a node from the cluster for good
+    /// Remove a node from the cluster permanently
     Remove(Remove),
 }
 
-/// Which node, and whether anything happens.
+/// Selects a storage node.
 #[derive(Args, Debug)]
-pub struct Which {
-    /// Name or number of the storage node, as in `dfsctl nodes`
+pub struct NodeSelector {
+    /// Name of the storage node, as in `dfsctl node list`
     #[arg(value_name = "NAME")]
     pub node: String,
     /// Show the consequences without changing anything
@@ -53,9 +55,9 @@ pub struct Which {
 /// `dfsctl node drain`, `dfsctl node undrain`.
 #[derive(Args, Debug)]
 pub struct Drain {
-    /// The node, and whether anything is changed.
+    /// The node.
     #[command(flatten)]
-    pub which: Which,
+    pub which: NodeSelector,
 }
 
 /// `dfsctl node maintenance`.
@@ -66,13 +68,13 @@ Allow a node to be offline for a while without starting repairs
 The node gets no new chunks. While it is silent its copies still count, except for chunks with only one other confirmed
 copy, which are copied at once. When the period ends, normal failure detection resumes.")]
 pub struct Maintenance {
-    /// The node, and whether anything is changed.
+    /// The node.
     #[command(flatten)]
-    pub which: Which,
-    /// How long, at most 24h; running it again restarts the period
+    pub which: NodeSelector,
+    /// Duration, at most 24h; repeating the command restarts it
     #[arg(long = "for", value_name = "TIME", default_value = "30m")]
-    pub time: Span,
-    /// End it now
+    pub time: HumanDuration,
+    /// End the maintenance now
     #[arg(long, conflicts_with = "time")]
     pub end: bool,
 }
@@ -86,93 +88,95 @@ Succeeds at once if the node is drained, or if it is dead and everything on it h
 is refused, and shows what would be endangered or lost. The data directory of a removed node cannot be used again; to reuse the machine,
 start it with an empty one.")]
 pub struct Remove {
-    /// The node, and whether anything is changed.
+    /// The node.
     #[command(flatten)]
-    pub which: Which,
-    /// Remove the node even if chunks keep too few copies, or are LOST
+    pub which: NodeSelector,
+    /// Remove the node even if chunks become under-replicated or are LOST
     #[arg(long)]
-    pub lose: bool,
+    pub force: bool,
 }
 
-pub(super) fn run(context: &Context, args: &Node) -> Result<(), Failure> {
-    let ask = |which: &Which, verb: Wire| v1::ChangeNodeRequest {
+pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
+    let ask = |which: &NodeSelector, verb: Wire| v1::ChangeNodeRequest {
         node: which.node.clone(),
-        verb: verb.into(),
+        action: verb.into(),
         dry_run: which.dry_run,
         ..Default::default()
     };
     let request = match &args.verb {
-        NodeVerb::Drain(Drain { which }) => ask(which, Wire::Drain),
-        NodeVerb::Undrain(Drain { which }) => ask(which, Wire::Undrain),
-        NodeVerb::Maintenance(Maintenance {
+        NodeCommand::Drain(Drain { which }) => ask(which, Wire::Drain),
+        NodeCommand::Undrain(Drain { which }) => ask(which, Wire::Undrain),
+        NodeCommand::Maintenance(Maintenance {
             which, end: true, ..
         }) => ask(which, Wire::EndMaintenance),
-        NodeVerb::Maintenance(Maintenance { which, time, .. }) => {
+        NodeCommand::Maintenance(Maintenance { which, time, .. }) => {
             let for_ms = u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
             v1::ChangeNodeRequest {
-                for_ms,
+                duration_ms: for_ms,
                 ..ask(which, Wire::Maintenance)
             }
         }
-        NodeVerb::Remove(Remove { which, lose }) => v1::ChangeNodeRequest {
-            lose: *lose,
+        NodeCommand::Remove(Remove { which, force: lose }) => v1::ChangeNodeRequest {
+            force: *lose,
             ..ask(which, Wire::Remove)
         },
     };
-    let answer = context.with_dfs(async |dfs| Ok(dfs.change_node(request.clone()).await?))?;
+    let response = context.with_client(async |dfs| Ok(dfs.change_node(request.clone()).await?))?;
     if context.out.json {
-        context.out.value(&to_json(&request, &answer))?;
+        context.out.print_json(&to_json(&request, &response))?;
     } else {
-        context.out.lines(&lines(&request, &answer))?;
+        context.out.lines(&lines(&request, &response))?;
     }
-    let is_refused =
-        request.verb() == Wire::Remove && !request.lose && !answer.obstacles.is_empty();
-    if answer.done || !is_refused {
+    let is_rejected =
+        request.action() == Wire::Remove && !request.force && !response.blockers.is_empty();
+    if response.applied || !is_rejected {
         return Ok(());
     }
-    let name = name_of(&answer);
+    let name = name_of(&response);
     let what = if request.dry_run {
         "would not be removed"
     } else {
         "was not removed"
     };
-    let node = answer.node.clone().unwrap_or_default();
+    let node = response.node.clone().unwrap_or_default();
     let first = match (node.state(), node.admin()) {
         (v1::NodeState::Dead, _) => {
-            "start it again or, if other copies are left, wait until repair has replaced what it held".to_owned()
+            "restart it or, if other replicas exist, wait until repair has replaced its \
+             replicas".to_owned()
         }
         (_, v1::AdminState::Draining | v1::AdminState::Drained) => {
-            "wait until it is drained and the other nodes answer (see `dfsctl status`)".to_owned()
+            "wait until it is drained and the other nodes respond (see `dfsctl status`)".to_owned()
         }
-        _ => format!("`dfsctl node drain {name}` empties it first"),
+        _ => format!("run `dfsctl node drain {name}` first"),
     };
-    // A node that has replaced this one may have the same name, so the command names it as this one did.
+    // A replacement node may have the same name, so the hint repeats the user's argument.
     let asked = escape(request.node.as_bytes());
-    let is_silent = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
-    let loses = answer
+    let is_unresponsive = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Dead);
+    let loses = response
         .impact
         .as_ref()
         .and_then(|impact| impact.lost)
         .is_some_and(|lost| lost.chunks > 0);
-    let when = if loses && !is_silent {
+    let when = if loses && !is_unresponsive {
         "once it is stopped, "
     } else {
         ""
     };
-    Err(Failure::of(ErrorCode::NotPermitted, format!("{name} {what}: it {}", answer.obstacles.join("; it ")))
-        .hint(format!("{first}; {when}`dfsctl node remove {asked} --lose` removes it anyway and accepts the losses")))
+    Err(CliError::from_code(ErrorCode::NotPermitted, format!("{name} {what}: it {}", response.blockers.join("; it ")))
+        .hint(format!("{first}; {when}`dfsctl node remove {asked} --force` removes it anyway, even if data \
+         is lost")))
 }
 
-fn name_of(answer: &v1::ChangeNodeResponse) -> String {
+fn name_of(response: &v1::ChangeNodeResponse) -> String {
     escape(
-        answer
+        response
             .node
             .as_ref()
             .map_or(&[][..], |node| node.name.as_bytes()),
     )
 }
 
-fn verb_name(verb: Wire) -> &'static str {
+fn action_name(verb: Wire) -> &'static str {
     match verb {
         Wire::Unspecified => "unknown",
         Wire::Drain => "drain",
@@ -183,35 +187,35 @@ fn verb_name(verb: Wire) -> &'static str {
     }
 }
 
-fn to_json(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> Value {
-    let impact = answer.impact.clone().unwrap_or_default();
-    let class = |class: Option<v1::ChunkClass>| {
-        let v1::ChunkClass { chunks, bytes } = class.unwrap_or_default();
+fn to_json(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> Value {
+    let impact = response.impact.clone().unwrap_or_default();
+    let class = |class: Option<v1::ChunkTotals>| {
+        let v1::ChunkTotals { chunks, bytes } = class.unwrap_or_default();
         json!({ "chunks": chunks, "bytes": bytes })
     };
     let mut paths = Map::new();
     json_names(&mut paths, "lost_paths", &impact.lost_paths);
     json_names(&mut paths, "endangered_paths", &impact.endangered_paths);
     let mut document = json!({
-        "node": answer.node.clone().map(health::Node::new),
-        "verb": verb_name(request.verb()),
+        "node": response.node.clone().map(health::StorageNodeStatus::new),
+        "action": action_name(request.action()),
         "dry_run": request.dry_run,
-        "done": answer.done,
+        "done": response.applied,
         "impact": {
-            "holds": class(impact.holds),
+            "stored": class(impact.stored),
             "under_replicated": class(impact.under_replicated),
             "endangered": class(impact.endangered),
             "lost": class(impact.lost),
             "to_copy": class(impact.to_copy),
-            "room_bytes": impact.room_bytes,
+            "free_bytes": impact.free_bytes,
             "targets": impact.targets,
             "lost_files": impact.lost_files,
             "endangered_files": impact.endangered_files,
-            "more_files": impact.more_files,
+            "more_files": impact.files_incomplete,
             "partial": impact.partial,
         },
-        "obstacles": answer.obstacles,
-        "warnings": answer.warnings,
+        "blockers": response.blockers,
+        "warnings": response.warnings,
     });
     if let Some(impact) = document["impact"].as_object_mut() {
         impact.extend(paths);
@@ -219,67 +223,67 @@ fn to_json(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> 
     document
 }
 
-fn lines(request: &v1::ChangeNodeRequest, answer: &v1::ChangeNodeResponse) -> Vec<String> {
-    let name = name_of(answer);
-    let impact = answer.impact.clone().unwrap_or_default();
+fn lines(request: &v1::ChangeNodeRequest, response: &v1::ChangeNodeResponse) -> Vec<String> {
+    let name = name_of(response);
+    let impact = response.impact.clone().unwrap_or_default();
     let mut lines = Vec::new();
     // Another node may be in maintenance already.
     let endangers = [impact.lost, impact.endangered]
         .into_iter()
         .flatten()
         .any(|class| class.chunks > 0);
-    let tells_absence = match request.verb() {
+    let shows_impact = match request.action() {
         Wire::Undrain => false,
         Wire::Remove => true,
         Wire::Maintenance => request.dry_run || endangers,
         _ => request.dry_run,
     };
-    if tells_absence {
-        lines.extend(absence_lines(&name, &impact));
-        if answer
+    if shows_impact {
+        lines.extend(impact_lines(&name, &impact));
+        if response
             .node
             .as_ref()
             .is_some_and(|node| node.state() == v1::NodeState::Dead)
         {
-            lines.extend(lacking_line(&impact));
+            lines.extend(unrepaired_line(&impact));
         }
     }
-    if matches!(request.verb(), Wire::Drain) {
+    if matches!(request.action(), Wire::Drain) {
         lines.extend(copy_lines(&impact, request.dry_run));
         lines.extend(
-            answer
-                .obstacles
+            response
+                .blockers
                 .iter()
-                .map(|why| format!("  ! it cannot be emptied until this changes: {why}")),
+                .map(|why| format!("  ! the drain is blocked: {why}")),
         );
     }
-    lines.extend(answer.warnings.iter().map(|what| format!("  ! {what}")));
-    // The obstacles to a removal are also what is lost if the node is removed anyway.
-    if request.verb() == Wire::Remove && (request.dry_run || answer.done) {
-        let although = if answer.done {
+    lines.extend(response.warnings.iter().map(|what| format!("  ! {what}")));
+    // With --force, the blockers describe what was lost.
+    if request.action() == Wire::Remove && (request.dry_run || response.applied) {
+        let although = if response.applied {
             "removed although it"
         } else {
             &name
         };
         lines.extend(
-            answer
-                .obstacles
+            response
+                .blockers
                 .iter()
                 .map(|why| format!("  ! {although} {why}")),
         );
     }
     if request.dry_run {
         lines.push("nothing was changed".to_owned());
-    } else if answer.done {
-        lines.push(done_line(request.verb(), &name, answer.node.as_ref()));
+    } else if response.applied {
+        lines.push(done_line(request.action(), &name, response.node.as_ref()));
     }
     lines
 }
 
-/// Describes the effect of the node's absence.
-fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
-    let words = |class: Option<v1::ChunkClass>| {
-        let v1::ChunkClass {
+/// Describes the effect of losing the node.
+fn impact_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
+    let words = |class: Option<v1::ChunkTotals>| {
+        let v1::ChunkTotals {
             chunks,
             bytes: length,
         } = class.unwrap_or_default();
@@ -287,22 +291,22 @@ fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
     };
     let mut lines = vec![
         format!(
-            "{name} holds {} that are needed, including the trash; if it were gone now:",
-            words(impact.holds)
+            "{name} stores {}, including the trash; losing it now would leave:",
+            words(impact.stored)
         ),
         format!(
             "  under-replicated  {}{}",
-            least(impact.partial),
+            lower_bound_prefix(impact.partial),
             words(impact.under_replicated)
         ),
         format!(
             "  endangered        {}{}",
-            least(impact.partial),
+            lower_bound_prefix(impact.partial),
             words(impact.endangered)
         ),
         format!(
             "  lost              {}{}",
-            least(impact.partial),
+            lower_bound_prefix(impact.partial),
             words(impact.lost)
         ),
     ];
@@ -328,7 +332,7 @@ fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
         if let Some(more @ 1..) = files.checked_sub(named.len() as u64) {
             lines.push(format!(
                 "    {what}: parts of {}{}",
-                least(impact.more_files),
+                lower_bound_prefix(impact.files_incomplete),
                 counted(more, "more file")
             ));
         }
@@ -336,46 +340,47 @@ fn absence_lines(name: &str, impact: &v1::NodeImpact) -> Vec<String> {
     lines
 }
 
-/// Tells what a dead node may hold that is not repaired yet. Its absence changes nothing for these chunks now.
-fn lacking_line(impact: &v1::NodeImpact) -> Option<String> {
-    let v1::ChunkClass {
+/// Describes the unrepaired chunks of which a dead node may store a replica. Removing the node does
+/// not change their current state.
+fn unrepaired_line(impact: &v1::NodeImpact) -> Option<String> {
+    let v1::ChunkTotals {
         chunks,
         bytes: length,
     } = impact.to_copy.filter(|class| class.chunks > 0)?;
     let chunks = format!(
         "{}{} ({})",
-        least(impact.partial),
+        lower_bound_prefix(impact.partial),
         counted(chunks, "chunk"),
         bytes(length)
     );
     Some(format!(
-        "  not repaired yet  {chunks} with too few copies, of which it may hold another"
+        "  not repaired yet  {chunks}, of which the node may store another replica"
     ))
 }
 
-/// Comes before figures that may be too low.
-fn least(is_partial: bool) -> &'static str {
+/// Prefix for counts that are lower bounds.
+fn lower_bound_prefix(is_partial: bool) -> &'static str {
     if is_partial { "at least " } else { "" }
 }
 
 /// Describes how much a drain has to copy, and whether there is enough space.
 fn copy_lines(impact: &v1::NodeImpact, is_future: bool) -> Vec<String> {
-    let v1::ChunkClass {
+    let v1::ChunkTotals {
         chunks,
         bytes: length,
     } = impact.to_copy.unwrap_or_default();
     let verb = if is_future {
         "would be copied"
     } else {
-        "are copied"
+        "will be copied"
     };
     vec![format!(
-        "{}{} ({}) {verb} to {} with {} of room",
-        least(impact.partial),
+        "{}{} ({}) {verb} to {} with {} free",
+        lower_bound_prefix(impact.partial),
         counted(chunks, "chunk"),
         bytes(length),
         counted(impact.targets.into(), "other node"),
-        bytes(impact.room_bytes)
+        bytes(impact.free_bytes)
     )]
 }
 
@@ -384,12 +389,14 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
     match (verb, node.map(v1::NodeStatus::admin)) {
         (Wire::Undrain, Some(v1::AdminState::Maintenance)) => {
             return format!(
-                "{name} is not being drained; `dfsctl node maintenance {name} --end` ends its maintenance"
+                "{name} is not being drained; run `dfsctl node maintenance {name} --end` to \
+                 end its maintenance"
             );
         }
         (Wire::EndMaintenance, Some(v1::AdminState::Draining | v1::AdminState::Drained)) => {
             return format!(
-                "{name} is not in maintenance; `dfsctl node undrain {name}` puts it back into service"
+                "{name} is not in maintenance; run `dfsctl node undrain {name}` to return it \
+                 to service"
             );
         }
         _ => {}
@@ -397,13 +404,14 @@ fn done_line(verb: Wire, name: &str, node: Option<&v1::NodeStatus>) -> String {
     match verb {
         Wire::Drain => {
             format!(
-                "{name} is being drained; when `dfsctl status` says it is drained, run `dfsctl node remove {name}`"
+                "{name} is being drained; when `dfsctl status` shows it as drained, run \
+                 `dfsctl node remove {name}`"
             )
         }
         Wire::Undrain => format!("{name} is in service"),
         Wire::Maintenance => {
             let until_ns = node.map_or(0, |node| node.maintenance_until_ns);
-            format!("{name} is in maintenance until {} UTC", utc(until_ns))
+            format!("{name} is in maintenance until {} UTC", format_utc(until_ns))
         }
         Wire::EndMaintenance => format!("{name} is in service"),
         Wire::Remove => format!(
@@ -418,16 +426,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_a_search_that_was_ended_early_are_minimums() {
-        let class = |chunks| Some(v1::ChunkClass { chunks, bytes: 0 });
+    fn partial_impact_is_shown_as_lower_bound() {
+        let class = |chunks| Some(v1::ChunkTotals { chunks, bytes: 0 });
         let mut impact = v1::NodeImpact {
-            holds: class(9),
+            stored: class(9),
             under_replicated: class(2),
             to_copy: class(5),
             ..Default::default()
         };
         let text = |impact: &v1::NodeImpact| {
-            [absence_lines("s", impact), copy_lines(impact, true)]
+            [impact_lines("s", impact), copy_lines(impact, true)]
                 .concat()
                 .join("\n")
         };
@@ -435,21 +443,21 @@ mod tests {
         impact.partial = true;
         let text = text(&impact);
         assert!(
-            text.contains("holds 9 chunks") && text.contains("at least 2 chunks"),
+            text.contains("stores 9 chunks") && text.contains("at least 2 chunks"),
             "{text}"
         );
         assert!(text.contains("at least 5 chunks"), "{text}");
     }
 
     #[test]
-    fn a_maintenance_tells_what_it_endangers() {
+    fn maintenance_reports_endangered_chunks() {
         let request = v1::ChangeNodeRequest {
-            verb: Wire::Maintenance.into(),
+            action: Wire::Maintenance.into(),
             ..Default::default()
         };
         let text = |chunks| {
             let impact = v1::NodeImpact {
-                endangered: Some(v1::ChunkClass { chunks, bytes: 0 }),
+                endangered: Some(v1::ChunkTotals { chunks, bytes: 0 }),
                 ..Default::default()
             };
             lines(
@@ -470,9 +478,9 @@ mod tests {
     }
 
     #[test]
-    fn the_removal_of_a_dead_node_tells_what_is_not_repaired() {
+    fn removing_dead_node_reports_unrepaired_chunks() {
         let request = v1::ChangeNodeRequest {
-            verb: Wire::Remove.into(),
+            action: Wire::Remove.into(),
             dry_run: true,
             ..Default::default()
         };
@@ -482,7 +490,7 @@ mod tests {
                 ..Default::default()
             });
             let impact = v1::NodeImpact {
-                to_copy: Some(v1::ChunkClass { chunks, bytes: 0 }),
+                to_copy: Some(v1::ChunkTotals { chunks, bytes: 0 }),
                 ..Default::default()
             };
             lines(
@@ -502,7 +510,7 @@ mod tests {
 
     #[test]
     fn paths_are_escaped_once() {
-        let lost = Some(v1::ChunkClass {
+        let lost = Some(v1::ChunkTotals {
             chunks: 1,
             bytes: 0,
         });
@@ -512,16 +520,16 @@ mod tests {
             lost_paths,
             ..Default::default()
         };
-        let text = absence_lines("s", &impact).join("\n");
+        let text = impact_lines("s", &impact).join("\n");
         assert!(
             text.contains("LOST: /gr\u{fc}n\n") && text.contains(r"LOST: /a\\\377"),
             "{text}"
         );
-        let answer = v1::ChangeNodeResponse {
+        let response = v1::ChangeNodeResponse {
             impact: Some(impact),
             ..Default::default()
         };
-        let json = to_json(&v1::ChangeNodeRequest::default(), &answer);
+        let json = to_json(&v1::ChangeNodeRequest::default(), &response);
         assert_eq!(
             json["impact"]["lost_paths"],
             json!(["/gr\u{fc}n", "/a\\\u{fffd}"])

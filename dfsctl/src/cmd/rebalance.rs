@@ -1,19 +1,20 @@
-//! Moves chunks until all storage nodes are about equally full and all copies are spread as far as possible:
-//! `rebalance start`, `rebalance stop`, `rebalance status`.
+//! `rebalance start`, `stop` and `status`: moves chunks until the storage nodes are evenly filled
+//! and replicas are spread across failure domains.
 //!
-//! All verbs print the same JSON: `{running, started_ns, ended_ns, chunks, bytes, active, bytes_per_s, even, nodes:
-//! [{id, name, bytes, capacity_bytes, even}], badly_spread: {chunks, at_ns}}`. Times are in nanoseconds since the Unix
-//! epoch, or 0 if unset. `badly_spread` is `null` until the leader has looked at all chunks.
+//! All subcommands print the same JSON: `{running, started_ns, ended_ns, chunks, bytes, active,
+//! bytes_per_s, balanced, nodes: [{id, name, bytes, capacity_bytes, balanced}], misplaced: {chunks,
+//! at_ns}}`. Times are in nanoseconds since the Unix epoch, or 0 if unset. `misplaced` is `null`
+//! until the first placement audit ends.
 
 use clap::{Args, Subcommand};
-use dfs_proto::v1::{self, RebalanceVerb as Wire};
+use dfs_proto::v1::{self, RebalanceAction as Wire};
 use serde_json::json;
 
 use crate::{
     context::Context,
-    failure::Failure,
-    health::BadlySpread,
-    text::{Align, Table, bytes, counted, escape, utc},
+    error::CliError,
+    health::MisplacedChunks,
+    format::{Align, Table, bytes, counted, escape, format_utc},
 };
 
 /// `dfsctl rebalance`.
@@ -25,91 +26,91 @@ Copies of a chunk that are in one rack or on one machine are also moved apart, i
 done, the rebalance ends as soon as every node in service is within a tenth of the mean fill, or nothing more can move
 without putting copies into fewer failure domains. Moves use a quarter of the limits of repair and wait for repairs. The
 old copy of a moved chunk is deleted once the other copies are confirmed.")]
-pub struct Rebalance {
-    /// What to do.
+pub struct RebalanceArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: RebalanceVerb,
+    pub verb: RebalanceCommand,
 }
 
-/// What to do about the filling of the storage nodes.
+/// Subcommands of `dfsctl rebalance`.
 #[derive(Subcommand, Clone, Copy, Debug)]
-pub enum RebalanceVerb {
-    /// Start moving chunks; ends by itself
+pub enum RebalanceCommand {
+    /// Start a rebalance, which stops by itself when the cluster is balanced
     Start,
-    /// Start no more moves; finish those already copied
+    /// Stop scheduling moves; moves that are already copied are completed
     Stop,
-    /// Show how evenly the nodes are filled, how many chunks are badly spread, and the progress
+    /// Show node utilization, misplaced chunks and progress
     Status,
 }
 
-pub(super) fn run(context: &Context, args: &Rebalance) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &RebalanceArgs) -> Result<(), CliError> {
     let verb = match args.verb {
-        RebalanceVerb::Start => Wire::Start,
-        RebalanceVerb::Stop => Wire::Stop,
-        RebalanceVerb::Status => Wire::Status,
+        RebalanceCommand::Start => Wire::Start,
+        RebalanceCommand::Stop => Wire::Stop,
+        RebalanceCommand::Status => Wire::Status,
     };
-    let answer = context.with_dfs(async |dfs| Ok(dfs.rebalance(verb).await?))?;
+    let response = context.with_client(async |dfs| Ok(dfs.rebalance(verb).await?))?;
     if !context.out.json {
-        return context.out.lines(&lines(&answer));
+        return context.out.lines(&lines(&response));
     }
-    let node = |node: &v1::NodeFill| {
+    let node = |node: &v1::NodeUtilization| {
         json!({
-            "id": node.node_id, "name": node.name, "bytes": node.bytes, "capacity_bytes": node.capacity_bytes, "even": node.even,
+            "id": node.node_id, "name": node.name, "bytes": node.bytes, "capacity_bytes": node.capacity_bytes, "balanced": node.balanced,
         })
     };
-    context.out.value(&json!({
-        "running": answer.running,
-        "started_ns": answer.started_ns,
-        "ended_ns": answer.ended_ns,
-        "chunks": answer.chunks,
-        "bytes": answer.bytes,
-        "active": answer.active,
-        "bytes_per_s": answer.bytes_per_s,
-        "even": answer.nodes.iter().all(|node| node.even),
-        "nodes": answer.nodes.iter().map(node).collect::<Vec<_>>(),
-        "badly_spread": answer.badly_spread.map(BadlySpread::from),
+    context.out.print_json(&json!({
+        "running": response.running,
+        "started_ns": response.started_ns,
+        "ended_ns": response.ended_ns,
+        "chunks": response.chunks,
+        "bytes": response.bytes,
+        "active": response.active,
+        "bytes_per_s": response.bytes_per_s,
+        "balanced": response.nodes.iter().all(|node| node.balanced),
+        "nodes": response.nodes.iter().map(node).collect::<Vec<_>>(),
+        "misplaced": response.misplaced.map(MisplacedChunks::from),
     }))
 }
 
-fn lines(answer: &v1::RebalanceResponse) -> Vec<String> {
+fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
     let moved = format!(
         "{} ({}) moved",
-        counted(answer.chunks, "chunk"),
-        bytes(answer.bytes)
+        counted(response.chunks, "chunk"),
+        bytes(response.bytes)
     );
-    let mut lines = vec![match (answer.running, answer.started_ns) {
+    let mut lines = vec![match (response.running, response.started_ns) {
         (true, started) => format!(
-            "running since {} UTC: {moved}, {} on the way at {}/s",
-            utc(started),
-            answer.active,
+            "a rebalance has been running since {} UTC: {moved}, {} in progress at {}/s",
+            format_utc(started),
+            response.active,
             // A rate is never negative, and `as` saturates at the largest value.
-            bytes(answer.bytes_per_s as u64)
+            bytes(response.bytes_per_s as u64)
         ),
-        (false, 0) => "not running".to_owned(),
+        (false, 0) => "no rebalance is running".to_owned(),
         (false, _) => format!(
-            "not running; the last one ended at {} UTC: {moved}",
-            utc(answer.ended_ns)
+            "no rebalance is running; the last one ended at {} UTC with {moved}",
+            format_utc(response.ended_ns)
         ),
     }];
-    if let Some(words) = answer
-        .badly_spread
-        .map(BadlySpread::from)
-        .and_then(BadlySpread::words)
+    if let Some(words) = response
+        .misplaced
+        .map(MisplacedChunks::from)
+        .and_then(MisplacedChunks::describe)
     {
-        lines.push(if answer.running {
+        lines.push(if response.running {
             words
         } else {
-            format!("{words}: `dfsctl rebalance start` spreads them")
+            format!("{words}; run `dfsctl rebalance start` to move them apart")
         });
     }
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
-        ("CHUNKS' BYTES", Align::Right),
+        ("STORED", Align::Right),
         ("CAPACITY", Align::Right),
-        ("FILL", Align::Right),
-        ("EVEN", Align::Left),
+        ("USE%", Align::Right),
+        ("BALANCED", Align::Left),
     ]);
-    for node in &answer.nodes {
+    for node in &response.nodes {
         table.row(vec![
             escape(node.name.as_bytes()),
             bytes(node.bytes),
@@ -118,7 +119,7 @@ fn lines(answer: &v1::RebalanceResponse) -> Vec<String> {
                 "{:.2} %",
                 node.bytes as f64 * 100.0 / node.capacity_bytes.max(1) as f64
             ),
-            if node.even { "yes" } else { "NO" }.into(),
+            if node.balanced { "yes" } else { "NO" }.into(),
         ]);
     }
     lines.extend(table.lines());

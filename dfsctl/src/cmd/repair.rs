@@ -1,56 +1,58 @@
-//! Replacement of lost copies: `repair status`, `repair queue`, `repair now`, `repair limits`.
+//! Re-replication of lost replicas: `repair status`, `repair queue`, `repair now` and `repair
+//! limits`.
 //!
-//! JSON: `status` prints `{limits, active, lacking, endangered, missing, under_replicated, rate, eta_ms,
-//! no_room, over_replicated, trimming, nodes, failures}`; `queue` prints `{total, end, more_paths, chunks}`; `now` prints
-//! `{forgiven, active_copies, lacking_copies, chunks}`; `limits` prints `{streams_per_node, streams_total,
-//! bytes_per_s}`, where 0 bytes per second means no limit.
+//! JSON: `status` prints `{limits, active, remaining, endangered, missing, under_replicated, rate,
+//! eta_ms, out_of_space, over_replicated, trimming, nodes, failures}`; `queue` prints `{total, end,
+//! more_paths, chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
+//! chunks}`; `limits` prints `{streams_per_node, streams_total, bytes_per_s}`, where 0 bytes per
+//! second means no limit.
 //!
-//! A chunk is `{chunk_id, length, live, wanted, holders, wait, source, target, failure, path}`, where `wait` is one of
-//! `next`, `in_work`, `fresh`, `no_source`, `no_target`, `paused`, `busy`, `throttled`, `enough`. A failure is
-//! `{chunk_id, node_id, sent, failures, ago_ms, again_in_ms, code, message}`, where `sent` tells whether the node was
-//! the source of the copy or its target.
+//! A chunk is `{chunk_id, length, live, replication, nodes, state, source, target, failure, path}`,
+//! where `state` is one of `next`, `running`, `grace`, `no_source`, `no_target`, `backoff`, `busy`,
+//! `throttled` and `satisfied`. A failure is `{chunk_id, node, is_source, failures, ago_ms,
+//! retry_in_ms, code, message}`. Nodes are given by name.
 
 use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Args, Subcommand};
-use dfs_client::Dfs;
+use dfs_client::Client;
 use dfs_common::{ChunkId, ErrorCode, Layout, units::ByteSize};
 use dfs_proto::v1::{self, RepairWait};
 use serde_json::{Value, json};
 
 use crate::{
-    context::{Context, On, cluster_path},
-    failure::Failure,
+    context::{Context, PathContext, cluster_path},
+    error::CliError,
     health::seconds,
-    text::{Align, Table, bytes, counted, escape, hex, json_name},
+    format::{Align, Table, bytes, counted, counted_is, escape, hex, json_name},
 };
 
-/// Most failures to print.
+/// Maximum number of failures to print.
 const FAILURES_SHOWN: u32 = 20;
-/// Said where a chunk may have a file although none is shown.
+/// Note printed when the path lookup for a chunk was cut short.
 pub(super) const MORE_PATHS: &str =
-    "there are too many files to look at them all: a chunk may have one that is not shown";
+    "the search for paths was cut short, so a chunk without a path may still belong to a file";
 /// Chunk ids per request.
 const CHUNKS_PER_CALL: usize = 1024;
 
 /// `dfsctl repair`.
 #[derive(Args, Debug)]
-pub struct Repair {
-    /// What to do.
+pub struct RepairArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: RepairVerb,
+    pub verb: RepairCommand,
 }
 
-/// What to do about repair.
+/// Subcommands of `dfsctl repair`.
 #[derive(Subcommand, Debug)]
-pub enum RepairVerb {
-    /// Show what is being copied, how fast, the time left and what failed
+pub enum RepairCommand {
+    /// Show repair progress, rate, ETA and recent failures
     Status,
-    /// List chunks that lack copies, most endangered first, and why each one waits
+    /// List under-replicated chunks, most endangered first, and why each one is waiting
     Queue(Queue),
-    /// Retry failed repairs now: of one file or chunk, or all
+    /// Retry failed repairs now, for one file or chunk or for all
     Now(Now),
-    /// Show or change the limits of repair
+    /// Show or change the repair limits
     Limits(Limits),
 }
 
@@ -65,7 +67,7 @@ pub struct Queue {
 /// `dfsctl repair now`.
 #[derive(Args, Debug)]
 pub struct Now {
-    /// A path in the cluster, or a chunk id of 64 hexadecimal digits [default: everything]
+    /// File path or chunk id [default: all chunks]
     #[arg(value_name = "PATH|CHUNK")]
     pub what: Option<OsString>,
 }
@@ -78,10 +80,10 @@ Show or change the limits of repair
 Chunks with one copy left have the same number of streams for themselves and are exempt from the rate limit. The limits
 are stored in the metadata and apply until they are changed again.")]
 pub struct Limits {
-    /// Copies that each storage node sends at once; small chunks share a stream
+    /// Concurrent transfers per storage node; small chunks share a stream
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub streams: Option<u32>,
-    /// Copies that all storage nodes together send at once
+    /// Concurrent transfers in the whole cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65536))]
     pub total: Option<u32>,
     /// Bytes per second across all storage nodes; 0 for no limit
@@ -89,24 +91,24 @@ pub struct Limits {
     pub rate: Option<ByteSize>,
 }
 
-pub(super) fn run(context: &Context, args: &Repair) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &RepairArgs) -> Result<(), CliError> {
     match &args.verb {
-        RepairVerb::Status => status(context),
-        RepairVerb::Queue(args) => queue(context, args),
-        RepairVerb::Now(args) => now(context, args),
-        RepairVerb::Limits(args) => limits(context, args),
+        RepairCommand::Status => status(context),
+        RepairCommand::Queue(args) => queue(context, args),
+        RepairCommand::Now(args) => now(context, args),
+        RepairCommand::Limits(args) => limits(context, args),
     }
 }
 
-fn status(context: &Context) -> Result<(), Failure> {
-    let (status, names) = context.with_dfs(async |dfs| {
+fn status(context: &Context) -> Result<(), CliError> {
+    let (status, names) = context.with_client(async |dfs| {
         Ok((
             dfs.repair_status(FAILURES_SHOWN).await?,
-            Names::ask(dfs).await?,
+            NodeNames::fetch(dfs).await?,
         ))
     })?;
     if context.out.json {
-        return context.out.value(&status_json(&status));
+        return context.out.print_json(&status_json(&status));
     }
     context.out.lines(&status_lines(&status, &names))
 }
@@ -127,14 +129,14 @@ fn status_json(status: &v1::RepairStatusResponse) -> Value {
         .collect();
     json!({
         "limits": limits_json(status.limits.unwrap_or_default()),
-        "active": { "copies": progress.active_copies, "urgent": progress.active_urgent, "bytes": progress.active_bytes },
-        "lacking": { "copies": progress.lacking_copies, "bytes": progress.lacking_bytes },
+        "active": { "replicas": progress.active_replicas, "urgent": progress.active_urgent, "bytes": progress.active_bytes },
+        "remaining": { "replicas": progress.missing_replicas, "bytes": progress.missing_bytes },
         "endangered": chunks.endangered,
         "missing": chunks.missing,
         "under_replicated": chunks.under_replicated,
-        "rate": { "copies_per_s": progress.chunks_per_s, "bytes_per_s": progress.bytes_per_s },
+        "rate": { "replicas_per_s": progress.chunks_per_s, "bytes_per_s": progress.bytes_per_s },
         "eta_ms": progress.eta_ms,
-        "no_room": progress.no_room,
+        "out_of_space": progress.out_of_space,
         "over_replicated": progress.over_replicated,
         "trimming": progress.trimming,
         "nodes": nodes,
@@ -142,47 +144,46 @@ fn status_json(status: &v1::RepairStatusResponse) -> Value {
     })
 }
 
-fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String> {
+fn status_lines(status: &v1::RepairStatusResponse, names: &NodeNames) -> Vec<String> {
     let progress = status.progress.unwrap_or_default();
     let chunks = status.chunks.unwrap_or_default();
     let limits = status.limits.unwrap_or_default();
     let mut lines = vec![headline(&progress), String::new()];
     let mut facts = Table::bare(&[Align::Left, Align::Left]);
     let mut row = |subject: &str, words: String| facts.row(vec![subject.into(), words]);
-    row("no copy left", counted(chunks.missing, "chunk"));
-    row("one copy left", counted(chunks.endangered, "chunk"));
+    row("missing", counted(chunks.missing, "chunk"));
+    row("endangered", counted(chunks.endangered, "chunk"));
     row(
-        "more copies left",
+        "degraded",
         counted(
             chunks.under_replicated - chunks.endangered.min(chunks.under_replicated),
             "chunk",
         ),
     );
     row(
-        "in work",
+        "running",
         format!(
-            "{}, {} of them urgent, {}",
-            progress.active_copies,
+            "{} ({} urgent), {}", counted(progress.active_replicas, "replica"),
             progress.active_urgent,
             bytes(progress.active_bytes)
         ),
     );
     row(
-        "too many copies",
+        "over-replicated",
         format!(
-            "{}, {} being confirmed",
+            "{}, {} being trimmed",
             counted(progress.over_replicated, "chunk"),
             progress.trimming
         ),
     );
-    row("limits", limits_words(limits));
+    row("limits", describe_limits(limits));
     lines.extend(facts.lines());
     if !status.nodes.is_empty() {
         let mut table = Table::new(&[
             ("STORAGE", Align::Left),
-            ("SENDS", Align::Right),
+            ("SENDING", Align::Right),
             ("BYTES", Align::Right),
-            ("RECEIVES", Align::Right),
+            ("RECEIVING", Align::Right),
             ("BYTES", Align::Right),
         ]);
         for node in &status.nodes {
@@ -200,57 +201,53 @@ fn status_lines(status: &v1::RepairStatusResponse, names: &Names) -> Vec<String>
     if !status.failures.is_empty() {
         lines.push(String::new());
         lines
-            .push("failed and will be retried later (`dfsctl repair now` retries at once):".into());
+            .push("these repairs failed and will be retried (`dfsctl repair now` retries \
+             immediately):".into());
         lines.extend(
             status
                 .failures
                 .iter()
-                .map(|failure| failure_words(failure, names)),
+                .map(|failure| describe_failure(failure, names)),
         );
     }
     lines
 }
 
 fn headline(progress: &v1::RepairProgress) -> String {
-    match (progress.lacking_copies, progress.active_urgent) {
-        (0, 0) => return "there are no copies to make".into(),
+    match (progress.missing_replicas, progress.active_urgent) {
+        (0, 0) => return "nothing needs to be repaired".into(),
         (0, _) => {
-            return "no copy is missing, but more are being made while storage nodes are silent"
+            return "no replica is missing, but extra replicas are being created while storage nodes \
+             are unresponsive"
                 .into();
         }
         _ => {}
     }
-    let copies = if progress.lacking_copies == 1 {
-        "copy"
-    } else {
-        "copies"
-    };
-    let left = format!(
-        "{} {copies} to make, {}",
-        progress.lacking_copies,
-        bytes(progress.lacking_bytes)
+    let left = format!("{} missing ({})", counted_is(progress.missing_replicas, "replica"),
+        bytes(progress.missing_bytes)
     );
     match progress.eta_ms {
-        _ if progress.no_room => {
-            format!("{left}; no node has room for some of them: add storage nodes or delete files")
+        _ if progress.out_of_space => {
+            format!("{left}, and no node has space for some of them; add storage nodes or delete \
+             files")
         }
         Some(eta) => format!(
-            "{left}, at {}/s and {:.0} copies/s: done in {}",
+            "{left}; repair runs at {}/s ({:.0} replicas/s) and will be done in {}",
             bytes(progress.bytes_per_s as u64),
             progress.chunks_per_s,
             seconds(eta)
         ),
         None => format!(
-            "{left}; nothing is being copied at the moment: `dfsctl repair queue` shows why"
+            "{left}, but no repair is running; `dfsctl repair queue` shows why"
         ),
     }
 }
 
 /// Names of the storage nodes, by id.
-pub(super) struct Names(BTreeMap<u32, String>);
+pub(super) struct NodeNames(BTreeMap<u32, String>);
 
-impl Names {
-    pub(super) async fn ask(dfs: &Dfs) -> Result<Self, Failure> {
+impl NodeNames {
+    pub(super) async fn fetch(dfs: &Client) -> Result<Self, CliError> {
         let nodes = dfs.cluster_status().await?.nodes.into_iter();
         Ok(Self(
             nodes
@@ -263,25 +260,25 @@ impl Names {
         self.0
             .get(&id)
             .cloned()
-            .unwrap_or_else(|| format!("node {id}"))
+            .unwrap_or_else(|| format!("a removed node (id {id})"))
     }
 }
 
-fn queue(context: &Context, args: &Queue) -> Result<(), Failure> {
-    let (page, names) = context.with_dfs(async |dfs| {
+fn queue(context: &Context, args: &Queue) -> Result<(), CliError> {
+    let (page, names) = context.with_client(async |dfs| {
         Ok((
             dfs.repair_queue(args.limit, None).await?,
-            Names::ask(dfs).await?,
+            NodeNames::fetch(dfs).await?,
         ))
     })?;
     if context.out.json {
-        return context.out.value(&json!({
-            "total": page.total, "end": page.end, "more_paths": page.more_paths,
+        return context.out.print_json(&json!({
+            "total": page.total, "end": page.end, "more_paths": page.paths_incomplete,
             "chunks": page.chunks.iter().map(chunk_json).collect::<Vec<_>>(),
         }));
     }
     if page.chunks.is_empty() {
-        return context.out.line("no chunk lacks a copy");
+        return context.out.line("no chunk is under-replicated");
     }
     let mut lines = chunk_lines(&page.chunks, &names);
     let shown = page.chunks.len() as u64;
@@ -292,72 +289,72 @@ fn queue(context: &Context, args: &Queue) -> Result<(), Failure> {
         ));
     }
     context.out.lines(&lines)?;
-    if page.more_paths {
+    if page.paths_incomplete {
         context.out.note(MORE_PATHS);
     }
     Ok(())
 }
 
-fn now(context: &Context, args: &Now) -> Result<(), Failure> {
-    let (mut answer, names) = context.with_dfs(async |dfs| {
-        let names = Names::ask(dfs).await?;
+fn now(context: &Context, args: &Now) -> Result<(), CliError> {
+    let (mut response, names) = context.with_client(async |dfs| {
+        let names = NodeNames::fetch(dfs).await?;
         let Some(what) = &args.what else {
             return Ok((dfs.repair_now(&[]).await?, names));
         };
         let mut sum = v1::RepairNowResponse::default();
-        let named = named(dfs, what).await?;
-        for some in named.chunks(CHUNKS_PER_CALL) {
-            let answer = dfs.repair_now(some).await?;
-            sum.forgiven += answer.forgiven;
-            sum.chunks.extend(answer.chunks);
-            sum.active_copies = answer.active_copies;
-            sum.lacking_copies = answer.lacking_copies;
+        let selected_chunks = selected_chunks(dfs, what).await?;
+        for some in selected_chunks.chunks(CHUNKS_PER_CALL) {
+            let response = dfs.repair_now(some).await?;
+            sum.backoffs_cleared += response.backoffs_cleared;
+            sum.chunks.extend(response.chunks);
+            sum.active_replicas = response.active_replicas;
+            sum.missing_replicas = response.missing_replicas;
         }
-        if !named.is_empty() && sum.chunks.is_empty() {
-            return Err(Failure::not_found("no file has this chunk")
+        if !selected_chunks.is_empty() && sum.chunks.is_empty() {
+            return Err(CliError::not_found("no file has this chunk")
                 .hint("it may have been deleted with its file"));
         }
         Ok((sum, names))
     })?;
     if context.out.json {
-        return context.out.value(&json!({
-            "forgiven": answer.forgiven, "active_copies": answer.active_copies, "lacking_copies": answer.lacking_copies,
-            "chunks": answer.chunks.iter().map(chunk_json).collect::<Vec<_>>(),
+        return context.out.print_json(&json!({
+            "backoffs_cleared": response.backoffs_cleared, "active_replicas": response.active_replicas, "missing_replicas": response.missing_replicas,
+            "chunks": response.chunks.iter().map(chunk_json).collect::<Vec<_>>(),
         }));
     }
     let mut lines = vec![format!(
-        "{} cancelled; {} of {} missing copies are being made",
-        counted(answer.forgiven, "pause"),
-        answer.active_copies,
-        answer.lacking_copies
+        "cleared {}; replicas being created: {} of {} missing",
+        counted(response.backoffs_cleared, "retry backoff"),
+        response.active_replicas,
+        response.missing_replicas
     )];
-    answer
+    response
         .chunks
-        .retain(|chunk| chunk.wait() != RepairWait::Enough);
-    if !answer.chunks.is_empty() {
-        lines.extend(chunk_lines(&answer.chunks, &names));
+        .retain(|chunk| chunk.wait() != RepairWait::Satisfied);
+    if !response.chunks.is_empty() {
+        lines.extend(chunk_lines(&response.chunks, &names));
     } else if args.what.is_some() {
-        lines.push("every chunk of it has all its copies".into());
+        lines.push("it is fully replicated".into());
     }
     context.out.lines(&lines)
 }
 
 /// The chunks of a file given by its path, or the chunk given by its id.
-async fn named(dfs: &Dfs, what: &OsString) -> Result<Vec<ChunkId>, Failure> {
+async fn selected_chunks(dfs: &Client, what: &OsString) -> Result<Vec<ChunkId>, CliError> {
     if let Some(id) = what.to_str().and_then(|text| text.parse().ok()) {
         return Ok(vec![id]);
     }
     let path = cluster_path(what)?;
-    let attr = dfs.resolve(&path).await.on("cannot repair", &path)?;
+    let attr = dfs.resolve(&path).await.context("cannot repair", &path)?;
     if attr.file_id.is_none() {
-        return Err(Failure::of(
+        return Err(CliError::from_code(
             ErrorCode::NotFound,
-            format!("/{} has no content of its own", escape(&path)),
+            format!("cannot repair /{}: it is not a file with committed content", escape(&path)),
         )
-        .hint("name a file; `dfsctl repair now` without a path tries everything"));
+        .hint("specify a file, or run `dfsctl repair now` without a path to retry all repairs"));
     }
     let (_, Layout::Replicated { chunks, .. }, _) =
-        dfs.layout(attr.ino).await.on("cannot repair", &path)?;
+        dfs.layout(attr.ino).await.context("cannot repair", &path)?;
     Ok(chunks
         .into_iter()
         .filter(|chunk| !chunk.is_hole())
@@ -365,17 +362,17 @@ async fn named(dfs: &Dfs, what: &OsString) -> Result<Vec<ChunkId>, Failure> {
         .collect())
 }
 
-fn limits(context: &Context, args: &Limits) -> Result<(), Failure> {
+fn limits(context: &Context, args: &Limits) -> Result<(), CliError> {
     let request = v1::SetRepairLimitsRequest {
         streams_per_node: args.streams,
         streams_total: args.total,
         bytes_per_s: args.rate.map(|rate| rate.0),
     };
-    let limits = context.with_dfs(async |dfs| Ok(dfs.set_repair_limits(request).await?))?;
+    let limits = context.with_client(async |dfs| Ok(dfs.set_repair_limits(request).await?))?;
     if context.out.json {
-        return context.out.value(&limits_json(limits));
+        return context.out.print_json(&limits_json(limits));
     }
-    context.out.line(limits_words(limits))
+    context.out.line(describe_limits(limits))
 }
 
 fn limits_json(limits: v1::RepairLimits) -> Value {
@@ -386,14 +383,14 @@ fn limits_json(limits: v1::RepairLimits) -> Value {
     })
 }
 
-fn limits_words(limits: v1::RepairLimits) -> String {
+fn describe_limits(limits: v1::RepairLimits) -> String {
     let rate = if limits.bytes_per_s == 0 {
-        "any rate".into()
+        "no rate limit".into()
     } else {
         format!("{}/s", bytes(limits.bytes_per_s))
     };
     format!(
-        "{} a node, {} in all, {rate}",
+        "{} per node, {} in total, {rate}",
         counted(limits.streams_per_node.into(), "stream"),
         limits.streams_total
     )
@@ -404,9 +401,9 @@ pub(super) fn chunk_json(chunk: &v1::QueuedChunk) -> Value {
         "chunk_id": hex(&chunk.chunk_id),
         "length": chunk.length,
         "live": chunk.live,
-        "wanted": chunk.wanted,
-        "holders": chunk.holders,
-        "wait": wait_name(chunk.wait()),
+        "replication": chunk.target_replication,
+        "nodes": chunk.replicas,
+        "state": wait_name(chunk.wait()),
         "source": Some(chunk.source).filter(|id| *id != 0),
         "target": Some(chunk.target).filter(|id| *id != 0),
         "failure": chunk.failure.as_ref().map(failure_json),
@@ -418,50 +415,50 @@ pub(super) fn chunk_json(chunk: &v1::QueuedChunk) -> Value {
     document
 }
 
-pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &Names) -> Vec<String> {
+pub(super) fn chunk_lines(chunks: &[v1::QueuedChunk], names: &NodeNames) -> Vec<String> {
     let mut table = Table::new(&[
         ("CHUNK", Align::Left),
         ("SIZE", Align::Right),
-        ("COPIES", Align::Right),
-        ("ON", Align::Left),
-        ("WAITS", Align::Left),
+        ("REPLICAS", Align::Right),
+        ("NODES", Align::Left),
+        ("STATE", Align::Left),
         ("FILE", Align::Left),
     ]);
     for chunk in chunks {
-        let holders: Vec<String> = chunk.holders.iter().map(|id| names.of(*id)).collect();
+        let holders: Vec<String> = chunk.replicas.iter().map(|id| names.of(*id)).collect();
         table.row(vec![
             hex(&chunk.chunk_id),
             bytes(chunk.length.into()),
-            format!("{}/{}", chunk.live, chunk.wanted),
+            format!("{}/{}", chunk.live, chunk.target_replication),
             holders.join(", "),
-            wait_words(chunk, names),
+            describe_wait(chunk, names),
             escape(&chunk.path),
         ]);
     }
     table.lines()
 }
 
-fn wait_words(chunk: &v1::QueuedChunk, names: &Names) -> String {
+fn describe_wait(chunk: &v1::QueuedChunk, names: &NodeNames) -> String {
     let why = match chunk.wait() {
-        RepairWait::Unspecified => "for a reason this dfsctl does not know",
-        RepairWait::Next => "is next",
-        RepairWait::InWork => {
+        RepairWait::Unspecified => "unknown",
+        RepairWait::Next => "next in the queue",
+        RepairWait::Running => {
             return format!(
-                "in work, from {} to {}",
+                "copying from {} to {}",
                 names.of(chunk.source),
                 names.of(chunk.target)
             );
         }
-        RepairWait::Fresh => "fresh: its last copy is usually on its way",
-        RepairWait::NoSource => "NO SOURCE: no live node holds it",
-        RepairWait::NoTarget => "NO TARGET: no live node without a copy has room",
-        RepairWait::Paused => "paused after a failure",
-        RepairWait::Busy => "its nodes are busy with others",
-        RepairWait::Throttled => "for the rate limit",
-        RepairWait::Enough => "no longer: it has all its copies",
+        RepairWait::Grace => "new, probably still replicating",
+        RepairWait::NoSource => "NO SOURCE: no live node has a replica",
+        RepairWait::NoTarget => "NO TARGET: no other live node has free space",
+        RepairWait::Backoff => "backing off after a failure",
+        RepairWait::Busy => "waiting for a free stream",
+        RepairWait::Throttled => "throttled by the rate limit",
+        RepairWait::Satisfied => "fully replicated",
     };
     match &chunk.failure {
-        Some(failure) => format!("{why}; {}", failure_words(failure, names)),
+        Some(failure) => format!("{why}; {}", describe_failure(failure, names)),
         None => why.into(),
     }
 }
@@ -470,14 +467,14 @@ fn wait_name(wait: RepairWait) -> &'static str {
     match wait {
         RepairWait::Unspecified => "unknown",
         RepairWait::Next => "next",
-        RepairWait::InWork => "in_work",
-        RepairWait::Fresh => "fresh",
+        RepairWait::Running => "running",
+        RepairWait::Grace => "grace",
         RepairWait::NoSource => "no_source",
         RepairWait::NoTarget => "no_target",
-        RepairWait::Paused => "paused",
+        RepairWait::Backoff => "backoff",
         RepairWait::Busy => "busy",
         RepairWait::Throttled => "throttled",
-        RepairWait::Enough => "enough",
+        RepairWait::Satisfied => "satisfied",
     }
 }
 
@@ -485,24 +482,24 @@ fn failure_json(failure: &v1::RepairFailure) -> Value {
     json!({
         "chunk_id": hex(&failure.chunk_id),
         "node_id": failure.node_id,
-        "sent": failure.sent,
+        "is_source": failure.is_source,
         "failures": failure.failures,
         "ago_ms": failure.ago_ms,
-        "again_in_ms": failure.again_in_ms,
+        "retry_in_ms": failure.retry_in_ms,
         "code": code_name(failure.code),
         "message": failure.message,
     })
 }
 
-fn failure_words(failure: &v1::RepairFailure, names: &Names) -> String {
+fn describe_failure(failure: &v1::RepairFailure, names: &NodeNames) -> String {
     format!(
-        "chunk {} {} {}: failed {} ago ({}), next try in {}: {}",
+        "copying chunk {} {} {} failed {} ago ({}), next retry in {}: {}",
         &hex(&failure.chunk_id)[..12.min(failure.chunk_id.len() * 2)],
-        if failure.sent { "from" } else { "to" },
+        if failure.is_source { "from" } else { "to" },
         names.of(failure.node_id),
         seconds(failure.ago_ms),
         counted(failure.failures.into(), "time"),
-        seconds(failure.again_in_ms),
+        seconds(failure.retry_in_ms),
         escape(failure.message.as_bytes())
     )
 }

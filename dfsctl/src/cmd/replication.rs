@@ -1,14 +1,14 @@
-//! The number of copies of each chunk: `replication`, `replication set`.
+//! The replication factor: `replication` and `replication set`.
 //!
-//! JSON: `{replication, write_quorum}`, as in force now. `set` adds `{copy_bytes, room_bytes, warnings}`: what has to be
-//! copied after the change, and how much the storage nodes can take.
+//! JSON: the current `{replication, write_quorum}`. `set` adds `{copy_bytes, free_bytes,
+//! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.
 
 use clap::{Args, Subcommand};
 use dfs_proto::v1;
 use serde_json::json;
 
 use super::trash::confirm;
-use crate::{context::Context, failure::Failure, health::Status, text::bytes};
+use crate::{context::Context, error::CliError, health::ClusterStatus, format::{bytes, counted}};
 
 /// `dfsctl replication`.
 #[derive(Args, Debug)]
@@ -17,78 +17,78 @@ Show or change how many copies the cluster keeps
 
 The number applies to all files, also to those that exist. Missing copies are made like other repairs, and surplus copies
 are deleted once the others are confirmed.")]
-pub struct Replication {
-    /// What to do; shows the number if absent.
+pub struct ReplicationArgs {
+    /// The subcommand; without one, the replication factor is shown.
     #[command(subcommand)]
-    pub verb: Option<ReplicationVerb>,
+    pub verb: Option<ReplicationCommand>,
 }
 
-/// What to do about the number of copies.
+/// Subcommands of `dfsctl replication`.
 #[derive(Subcommand, Debug)]
-pub enum ReplicationVerb {
-    /// Change the number of copies
+pub enum ReplicationCommand {
+    /// Change the replication factor
     Set(Set),
 }
 
 /// `dfsctl replication set`.
 #[derive(Args, Debug)]
 pub struct Set {
-    /// Copies of each chunk
+    /// Number of replicas of each chunk
     #[arg(value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=16))]
-    pub copies: u32,
-    /// Copies that must be durable before a write is acknowledged [default: a majority]
+    pub replicas: u32,
+    /// Durable replicas needed to acknowledge a write [default: a majority]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub write_quorum: Option<u32>,
     /// Show the consequences without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Delete surplus copies without asking
+    /// Delete excess replicas without asking for confirmation
     #[arg(short, long)]
     pub yes: bool,
 }
 
-pub(super) fn run(context: &Context, args: &Replication) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &ReplicationArgs) -> Result<(), CliError> {
     match &args.verb {
-        Some(ReplicationVerb::Set(args)) => set(context, args),
+        Some(ReplicationCommand::Set(args)) => set(context, args),
         None => show(context),
     }
 }
 
-fn show(context: &Context) -> Result<(), Failure> {
+fn show(context: &Context) -> Result<(), CliError> {
     let settings =
-        context.with_dfs(async |dfs| Ok(Status::new(dfs.cluster_status().await?).settings))?;
+        context.with_client(async |dfs| Ok(ClusterStatus::new(dfs.cluster_status().await?).settings))?;
     let replication = settings.replication;
     let write_quorum = settings.write_quorum;
     if context.out.json {
         return context
             .out
-            .value(&json!({ "replication": replication, "write_quorum": write_quorum }));
+            .print_json(&json!({ "replication": replication, "write_quorum": write_quorum }));
     }
-    context.out.line(words(replication, write_quorum))
+    context.out.line(describe(replication, write_quorum))
 }
 
-fn set(context: &Context, args: &Set) -> Result<(), Failure> {
+fn set(context: &Context, args: &Set) -> Result<(), CliError> {
     let Set {
-        copies,
+        replicas,
         write_quorum,
         dry_run,
         yes,
     } = *args;
     let request = |dry_run| v1::SetReplicationRequest {
-        replication: copies,
+        replication: replicas,
         write_quorum,
         dry_run,
     };
-    let (before, answer) = context.with_dfs(async |dfs| {
-        let forecast = dfs.set_replication(request(true)).await?;
-        let before = forecast.replication;
+    let (before, response) = context.with_client(async |dfs| {
+        let preview = dfs.set_replication(request(true)).await?;
+        let before = preview.replication;
         if dry_run {
-            return Ok((before, forecast));
+            return Ok((before, preview));
         }
-        if copies < before && !yes {
+        if replicas < before && !yes {
             confirm(
                 context.out,
-                &format!("{} of each chunk", counted(before - copies)),
+                &format!("{} of each chunk", counted((before - replicas).into(), "replica")),
             )
             .await?;
         }
@@ -98,22 +98,22 @@ fn set(context: &Context, args: &Set) -> Result<(), Failure> {
         replication,
         write_quorum,
         copy_bytes,
-        room_bytes,
+        free_bytes: room_bytes,
         warnings,
-    } = answer;
+    } = response;
     if context.out.json {
-        return context.out.value(&json!({
+        return context.out.print_json(&json!({
             "replication": replication,
             "write_quorum": write_quorum,
             "copy_bytes": copy_bytes,
-            "room_bytes": room_bytes,
+            "free_bytes": room_bytes,
             "warnings": warnings,
         }));
     }
-    let mut lines = vec![words(replication, write_quorum)];
-    if copies > before {
+    let mut lines = vec![describe(replication, write_quorum)];
+    if replicas > before {
         lines.push(format!(
-            "{} to copy, with room for {}",
+            "{} must be copied, and {} is free",
             bytes(copy_bytes),
             bytes(room_bytes)
         ));
@@ -121,16 +121,16 @@ fn set(context: &Context, args: &Set) -> Result<(), Failure> {
     lines.extend(warnings.iter().map(|what| format!("  ! {what}")));
     if dry_run {
         lines.push("nothing was changed".to_owned());
-    } else if copies > before {
-        lines.push("`dfsctl wait healthy` returns when all copies are made".to_owned());
+    } else if replicas > before {
+        lines.push("run `dfsctl wait healthy` to wait until all replicas are created".to_owned());
     }
     context.out.lines(&lines)
 }
 
-fn words(replication: u32, write_quorum: u32) -> String {
-    let copies = counted(replication);
+fn describe(replication: u32, write_quorum: u32) -> String {
+    let replicas = counted(replication.into(), "replica");
     format!(
-        "{copies} of each chunk; a write is acknowledged when {} durable",
+        "each chunk has {replicas}; a write is acknowledged when {} durable",
         match write_quorum {
             1 => "1 is".to_owned(),
             quorum => format!("{quorum} are"),
@@ -138,10 +138,4 @@ fn words(replication: u32, write_quorum: u32) -> String {
     )
 }
 
-fn counted(copies: u32) -> String {
-    if copies == 1 {
-        "1 copy".to_owned()
-    } else {
-        format!("{copies} copies")
-    }
-}
+

@@ -1,18 +1,19 @@
-//! Verification of stored data: `scrub status`, `scrub start`, `scrub pause`, `scrub resume`.
+//! Background verification of stored data: `scrub status`, `start`, `pause` and `resume`.
 //!
-//! JSON: `status` prints `{nodes: [{node_id, node, state, reported, disks: [{disk_id, path, failed, reason, scrub,
-//! started_ns, chunks, bytes, bad, done, bytes_per_s, eta_ms, next_ns, last, quarantined_copies,
-//! quarantined_bytes}]}]}`. `scrub` is `off`, `waiting`, `running` or `paused`; `reported` is the number of copies that
-//! were reported as bad and wait to be verified; `last` is `null` or `{started_ns, ended_ns, chunks, bytes, bad}`. The
-//! other verbs print `{order, taken, not_taken}`, where the lists contain names of nodes.
+//! JSON: `status` prints `{nodes: [{node_id, node, state, reported, disks: [{disk_id, path, failed,
+//! reason, scrub, started_ns, chunks, bytes, bad, done, bytes_per_s, eta_ms, next_ns, last,
+//! quarantined_replicas, quarantined_bytes}]}]}`. `scrub` is `off`, `waiting`, `running` or
+//! `paused`; `reported` is the number of replicas that were reported as corrupt and await
+//! verification; `last` is `null` or `{started_ns, ended_ns, chunks, bytes, bad}`. The other
+//! subcommands print `{command_id, accepted, not_accepted}`, where the lists contain node names.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dfs_client::Dfs;
+use dfs_client::Client;
 use dfs_common::{
     ErrorCode,
-    disk::{DiskReport, ScrubPass, ScrubState, ScrubVerb},
+    disk_report::{DiskReport, ScrubPass, ScrubState, ScrubAction},
 };
 use dfs_proto::{convert, v1};
 use serde_json::{Value, json};
@@ -20,14 +21,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     context::Context,
-    failure::Failure,
+    error::CliError,
     health::seconds,
-    text::{Align, Table, bytes, counted, escape, utc},
+    format::{Align, Table, bytes, counted, counted_is, escape, format_utc},
 };
 
-/// Longest wait until all nodes have accepted an order: enough for several heartbeats and a change of leader.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval between requests to the leader for the nodes that have accepted an order.
+/// How long to wait for all nodes to accept a command: enough for several heartbeats and a leader
+/// change.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between polls for the nodes that have accepted a command.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `dfsctl scrub`.
@@ -37,66 +39,66 @@ Watch and control the scrub, which verifies stored data
 
 Each storage node regularly reads every chunk on its disks in full, in the background (see its option --scrub-interval).
 A bad copy is moved to the directory `quarantine` of its data directory and replaced from a good one.")]
-pub struct Scrub {
-    /// What to do.
+pub struct ScrubArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: Verb,
+    pub verb: ScrubCommand,
 }
 
-/// What to do about scrubs.
+/// Subcommands of `dfsctl scrub`.
 #[derive(Subcommand, Debug)]
-pub enum Verb {
-    /// Show the progress, speed, expected end and findings for each disk
-    Status(Nodes),
+pub enum ScrubCommand {
+    /// Show the progress, rate, ETA and findings of each disk
+    Status(NodeList),
     /// Start a full pass now
-    Start(Nodes),
-    /// Pause until `resume`, even if the storage nodes restart
-    Pause(Nodes),
-    /// Continue where `pause` stopped
-    Resume(Nodes),
+    Start(NodeList),
+    /// Pause scrubbing until it is resumed, even across restarts
+    Pause(NodeList),
+    /// Resume a paused scrub
+    Resume(NodeList),
 }
 
-/// Which nodes are meant.
+/// Selects storage nodes.
 #[derive(Args, Debug)]
-pub struct Nodes {
-    /// Names or numbers of storage nodes [default: all]
+pub struct NodeList {
+    /// Names of storage nodes [default: all]
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 }
 
-pub(super) fn run(context: &Context, args: &Scrub) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &ScrubArgs) -> Result<(), CliError> {
     match &args.verb {
-        Verb::Status(nodes) => status(context, nodes),
-        Verb::Start(nodes) => order(context, ScrubVerb::Start, nodes),
-        Verb::Pause(nodes) => order(context, ScrubVerb::Pause, nodes),
-        Verb::Resume(nodes) => order(context, ScrubVerb::Resume, nodes),
+        ScrubCommand::Status(nodes) => status(context, nodes),
+        ScrubCommand::Start(nodes) => run_command(context, ScrubAction::Start, nodes),
+        ScrubCommand::Pause(nodes) => run_command(context, ScrubAction::Pause, nodes),
+        ScrubCommand::Resume(nodes) => run_command(context, ScrubAction::Resume, nodes),
     }
 }
 
 /// A storage node with its disks.
-struct Node {
+struct ScrubNode {
     id: u32,
     name: String,
     state: String,
     reported: u64,
-    order_taken: u64,
-    order_pending: u64,
+    accepted_command: u64,
+    pending_command: u64,
     disks: Vec<DiskReport>,
 }
 
-impl TryFrom<v1::ScrubNode> for Node {
-    type Error = Failure;
+impl TryFrom<v1::ScrubNode> for ScrubNode {
+    type Error = CliError;
 
-    fn try_from(wire: v1::ScrubNode) -> Result<Self, Failure> {
-        let malformed = |error: dfs_proto::status::RpcError| Failure::of(error.code, error.message);
+    fn try_from(wire: v1::ScrubNode) -> Result<Self, CliError> {
+        let malformed = |error: dfs_proto::status::RpcError| CliError::from_code(error.code, error.message);
         Ok(Self {
             id: wire.node_id,
             name: wire.name,
             state: convert::state(wire.state)
                 .map_or_else(|_| "unknown".into(), |state| state.to_string()),
-            reported: wire.checks,
-            order_taken: wire.order_taken,
-            order_pending: wire.order_pending,
+            reported: wire.pending_verifications,
+            accepted_command: wire.applied_command,
+            pending_command: wire.pending_command,
             disks: wire
                 .disks
                 .into_iter()
@@ -108,46 +110,46 @@ impl TryFrom<v1::ScrubNode> for Node {
 }
 
 /// The current state of the selected nodes.
-async fn ask(dfs: &Dfs, wanted: &Nodes) -> Result<Vec<Node>, Failure> {
+async fn fetch_nodes(dfs: &Client, wanted: &NodeList) -> Result<Vec<ScrubNode>, CliError> {
     let all = dfs
         .scrub_status()
         .await?
         .nodes
         .into_iter()
-        .map(Node::try_from)
+        .map(ScrubNode::try_from)
         .collect::<Result<Vec<_>, _>>()?;
-    let is_meant = |node: &Node, word: &String| node.name == *word || node.id.to_string() == *word;
+    let is_named = |node: &ScrubNode, word: &String| node.name == *word || node.id.to_string() == *word;
     if let Some(unknown) = wanted
         .nodes
         .iter()
-        .find(|word| !all.iter().any(|node| is_meant(node, word)))
+        .find(|word| !all.iter().any(|node| is_named(node, word)))
     {
         return Err(
-            Failure::not_found(format!("there is no storage node {unknown}"))
-                .hint("`dfsctl nodes` lists them; write a name or a number"),
+            CliError::not_found(format!("there is no storage node {unknown}"))
+                .hint("`dfsctl node list` shows the names"),
         );
     }
-    let is_asked = |node: &Node| {
+    let is_selected = |node: &ScrubNode| {
         if wanted.nodes.is_empty() {
             node.state != "decommissioned"
         } else {
-            wanted.nodes.iter().any(|word| is_meant(node, word))
+            wanted.nodes.iter().any(|word| is_named(node, word))
         }
     };
-    Ok(all.into_iter().filter(is_asked).collect())
+    Ok(all.into_iter().filter(is_selected).collect())
 }
 
-fn status(context: &Context, wanted: &Nodes) -> Result<(), Failure> {
-    let nodes = context.with_dfs(async |dfs| ask(dfs, wanted).await)?;
+fn status(context: &Context, wanted: &NodeList) -> Result<(), CliError> {
+    let nodes = context.with_client(async |dfs| fetch_nodes(dfs, wanted).await)?;
     if context.out.json {
         return context
             .out
-            .value(&json!({ "nodes": nodes.iter().map(node_json).collect::<Vec<_>>() }));
+            .print_json(&json!({ "nodes": nodes.iter().map(node_json).collect::<Vec<_>>() }));
     }
     context.out.lines(&lines(&nodes))
 }
 
-fn lines(nodes: &[Node]) -> Vec<String> {
+fn lines(nodes: &[ScrubNode]) -> Vec<String> {
     let mut table = Table::new(&[
         ("STORAGE", Align::Left),
         ("DISK", Align::Left),
@@ -169,30 +171,26 @@ fn lines(nodes: &[Node]) -> Vec<String> {
         let name = escape(node.name.as_bytes());
         if node.disks.is_empty() {
             lines.push(format!(
-                "{name} ({}): no report about its disks yet",
+                "{name} ({}) has not reported its disks yet",
                 node.state
             ));
         }
         if node.reported > 0 {
-            let copies = if node.reported == 1 {
-                "1 copy".into()
-            } else {
-                format!("{} copies", node.reported)
-            };
+            let copies = counted_is(node.reported, "replica");
             lines.push(format!(
-                "{name}: {copies} reported as bad wait to be verified"
+                "{name}: {copies} reported as corrupt and awaiting verification"
             ));
         }
     }
     lines
 }
 
-fn disk_row(node: &Node, disk: &DiskReport) -> Vec<String> {
+fn disk_row(node: &ScrubNode, disk: &DiskReport) -> Vec<String> {
     let scrub = &disk.scrub;
-    let is_under_way = scrub.started_ns != 0;
+    let is_running = scrub.started_ns != 0;
     let what = match scrub.state {
         _ if disk.failure.is_some() => "DISK FAILED".to_owned(),
-        ScrubState::Waiting => format!("next {}", utc(scrub.next_ns)),
+        ScrubState::Waiting => format!("next {}", format_utc(scrub.next_ns)),
         state => state_name(state).to_owned(),
     };
     let last = scrub.last.map_or_else(
@@ -200,13 +198,13 @@ fn disk_row(node: &Node, disk: &DiskReport) -> Vec<String> {
         |pass| {
             format!(
                 "{}, {}, {} bad",
-                utc(pass.ended_ns),
+                format_utc(pass.ended_ns),
                 counted(pass.chunks, "chunk"),
                 pass.bad
             )
         },
     );
-    let when_running = |text: String| if is_under_way { text } else { "-".to_owned() };
+    let when_running = |text: String| if is_running { text } else { "-".to_owned() };
     vec![
         escape(node.name.as_bytes()),
         escape(disk.path.as_bytes()),
@@ -229,7 +227,7 @@ fn state_name(state: ScrubState) -> &'static str {
     }
 }
 
-fn node_json(node: &Node) -> Value {
+fn node_json(node: &ScrubNode) -> Value {
     json!({
         "node_id": node.id,
         "node": node.name,
@@ -262,65 +260,66 @@ fn disk_json(disk: &DiskReport) -> Value {
         "eta_ms": scrub.eta_ms,
         "next_ns": scrub.next_ns,
         "last": scrub.last.map(pass),
-        "quarantined_copies": disk.quarantined.0,
+        "quarantined_replicas": disk.quarantined.0,
         "quarantined_bytes": disk.quarantined.1,
     })
 }
 
-fn order(context: &Context, verb: ScrubVerb, wanted: &Nodes) -> Result<(), Failure> {
-    let (number, taken, left) = context.with_dfs(async |dfs| give(dfs, verb, wanted).await)?;
-    let names = |nodes: &[Node]| {
+fn run_command(context: &Context, verb: ScrubAction, wanted: &NodeList) -> Result<(), CliError> {
+    let (number, accepted, left) = context.with_client(async |dfs| send_command(dfs, verb, wanted).await)?;
+    let names = |nodes: &[ScrubNode]| {
         nodes
             .iter()
             .map(|node| node.name.clone())
             .collect::<Vec<_>>()
     };
     if context.out.json {
-        context.out.value(
-            &json!({ "order": number, "taken": names(&taken), "not_taken": names(&left) }),
+        context.out.print_json(
+            &json!({ "command_id": number, "accepted": names(&accepted), "not_accepted": names(&left) }),
         )?;
     } else {
         let what = match verb {
-            ScrubVerb::Start => "scrub started",
-            ScrubVerb::Pause => "scrub paused",
-            ScrubVerb::Resume => "scrub resumed",
+            ScrubAction::Start => "started scrubbing",
+            ScrubAction::Pause => "paused scrubbing",
+            ScrubAction::Resume => "resumed scrubbing",
         };
-        let told: Vec<String> = taken
+        let told: Vec<String> = accepted
             .iter()
             .map(|node| escape(node.name.as_bytes()))
             .collect();
         if !told.is_empty() {
-            context.out.line(format!("{what}: {}", told.join(", ")))?;
+            context.out.line(format!("{what} on {}", told.join(", ")))?;
         }
     }
     if left.is_empty() {
         return Ok(());
     }
-    // There is no wait for dead nodes.
+    // Dead nodes were not waited for.
     let within = if left.iter().all(|node| node.state == "dead") {
         String::new()
     } else {
-        format!(" within {} s", ORDER_TIMEOUT.as_secs())
+        format!(" within {} s", COMMAND_TIMEOUT.as_secs())
     };
     let left: Vec<String> = left
         .iter()
         .map(|n| format!("{} ({})", escape(n.name.as_bytes()), n.state))
         .collect();
     Err(
-        Failure::incomplete(format!("not accepted{within} by {}", left.join(", "))).hint(
-            "the node accepts it when it reports again, unless the metadata leader changes first",
+        CliError::incomplete(format!("the command was not accepted{within} by {}", left.join(", "))).hint(
+            "a node accepts the command with its next heartbeat, unless the metadata leader \
+             changes first",
         ),
     )
 }
 
-/// Sends the order and waits until the nodes accept it. Returns the number of the order, the nodes that accepted it,
-/// and those that did not.
-async fn give(
-    dfs: &Dfs,
-    verb: ScrubVerb,
-    wanted: &Nodes,
-) -> Result<(u64, Vec<Node>, Vec<Node>), Failure> {
-    let ids: Vec<u32> = ask(dfs, wanted)
+/// Sends the command and waits until the nodes accept it. Returns the command id, the nodes that
+/// accepted it, and those that did not.
+async fn send_command(
+    dfs: &Client,
+    verb: ScrubAction,
+    wanted: &NodeList,
+) -> Result<(u64, Vec<ScrubNode>, Vec<ScrubNode>), CliError> {
+    let ids: Vec<u32> = fetch_nodes(dfs, wanted)
         .await?
         .iter()
         .filter(|node| node.state != "decommissioned")
@@ -328,33 +327,33 @@ async fn give(
         .collect();
     // An empty list would address all nodes.
     if ids.is_empty() {
-        return Err(Failure::of(
+        return Err(CliError::from_code(
             ErrorCode::InvalidArgument,
-            "there is no storage node to send this order to",
+            "there is no storage node to send the command to",
         )
-        .hint("those that were named have been removed from the cluster"));
+        .hint("the selected nodes have been removed from the cluster"));
     }
-    let number = dfs.order_scrub(verb, &ids).await?;
+    let number = dfs.control_scrub(verb, &ids).await?;
     let mut pending = number;
-    let deadline = Instant::now() + ORDER_TIMEOUT;
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
     loop {
-        let nodes: Vec<Node> = ask(dfs, wanted)
+        let nodes: Vec<ScrubNode> = fetch_nodes(dfs, wanted)
             .await?
             .into_iter()
             .filter(|node| ids.contains(&node.id))
             .collect();
-        let (taken, left): (Vec<_>, Vec<_>) = nodes
+        let (accepted, left): (Vec<_>, Vec<_>) = nodes
             .into_iter()
-            .partition(|node| node.order_taken >= number);
+            .partition(|node| node.accepted_command >= number);
         // A dead node accepts nothing, so waiting for it is pointless.
         if left.iter().all(|node| node.state == "dead") || Instant::now() >= deadline {
-            return Ok((number, taken, left));
+            return Ok((number, accepted, left));
         }
-        // A new leader does not know the order, so it is sent again to the remaining nodes. The numbers of a new leader
-        // are larger.
-        if left.iter().all(|node| node.order_pending != pending) {
+        // A new leader does not know the command, so it is resent to the remaining nodes. A new
+        // leader assigns larger ids.
+        if left.iter().all(|node| node.pending_command != pending) {
             let waiting: Vec<u32> = left.iter().map(|node| node.id).collect();
-            pending = dfs.order_scrub(verb, &waiting).await?;
+            pending = dfs.control_scrub(verb, &waiting).await?;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -362,12 +361,12 @@ async fn give(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{Uuid, disk::ScrubReport};
+    use dfs_common::{Uuid, disk_report::ScrubReport};
 
     use super::*;
 
     #[test]
-    fn a_disk_is_one_row_with_what_is_known() {
+    fn each_disk_is_one_row() {
         let disk = |failure: Option<&str>, scrub| DiskReport {
             id: Uuid([1; 16]),
             path: "/d\n".into(),
@@ -379,16 +378,16 @@ mod tests {
             scrub,
         };
         let id = 1;
-        let order_taken = 0;
-        let order_pending = 0;
+        let accepted_command = 0;
+        let pending_command = 0;
         let reported = 1;
-        let node = |disks| Node {
+        let node = |disks| ScrubNode {
             id,
             name: "s".into(),
             state: "alive".into(),
             reported,
-            order_taken,
-            order_pending,
+            accepted_command,
+            pending_command,
             disks,
         };
         let running = ScrubReport {
@@ -410,8 +409,8 @@ mod tests {
             "2 (8.00 MiB)",
             "running",
             "DISK FAILED",
-            "no report",
-            "1 copy reported",
+            "has not reported",
+            "1 replica is reported",
             "/d\\n",
         ] {
             assert!(text.contains(word), "{word}: {text}");

@@ -1,8 +1,9 @@
-//! Transfers and manages whole files: `upload`, `download`, `list`, `delete`.
+//! Commands on whole files: `upload`, `download`, `list` and `delete`.
 //!
-//! JSON: `upload` and `download` print `{path, size, file_id, ino, mtime_ns}`; `upload` adds `{reused_chunks,
-//! reused_bytes, sent_chunks, sent_bytes, remarks}`. `list` prints an array of `{path, size, file_id, ino, mtime_ns}`
-//! with one element per line; `delete` prints `{deleted: [{path}]}`.
+//! JSON: `upload` and `download` print `{path, size, file_id, ino, mtime_ns}`; `upload` adds
+//! `{reused_chunks, reused_bytes, sent_chunks, sent_bytes, warnings}`. `list` prints an array of
+//! `{path, size, file_id, ino, mtime_ns}` with one element per line; `delete` prints `{deleted:
+//! [{path}]}`.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -13,17 +14,17 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use dfs_client::{Dfs, ListedFile};
-use dfs_common::{Attr, FileId, FileKind, units::utc};
+use dfs_client::{Client, ListedFile};
+use dfs_common::{Attr, FileId, FileKind, units::format_utc};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    context::{Context, On, cluster_path, parent_and_name},
-    exit::Exit,
-    failure::Failure,
+    context::{Context, PathContext, cluster_path, parent_and_name},
+    exit::ExitStatus,
+    error::CliError,
     output::Output,
-    text::{bytes, escape, json_name},
+    format::{bytes, escape, json_name},
 };
 
 /// Files per request.
@@ -31,11 +32,11 @@ const PAGE: u32 = 1000;
 
 /// `dfsctl upload`.
 #[derive(Args, Debug)]
-pub struct Upload {
-    /// Local file to copy
+pub struct UploadArgs {
+    /// Local file to upload
     #[arg(long, value_name = "FILE")]
     pub file: PathBuf,
-    /// Path in the cluster; missing directories are created, an existing file is replaced
+    /// Destination path; parents are created, an existing file is replaced
     #[arg(long, value_name = "NAME")]
     pub name: OsString,
     /// Continue an interrupted upload of the same file
@@ -45,19 +46,19 @@ pub struct Upload {
 
 /// `dfsctl download`.
 #[derive(Args, Debug)]
-pub struct Download {
+pub struct DownloadArgs {
     /// Path in the cluster
     #[arg(long, value_name = "NAME")]
     pub name: OsString,
-    /// Local file to write, or a pipe or device such as /dev/stdout [default: same file name, in the output directory]
+    /// Local file, pipe or device [default: the same name in --output-dir]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
 
 /// `dfsctl list`.
 #[derive(Args, Debug)]
-pub struct List {
-    /// Only files whose path starts with this
+pub struct ListArgs {
+    /// List only files whose path starts with PREFIX
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
 }
@@ -65,21 +66,21 @@ pub struct List {
 /// `dfsctl delete`.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("which").required(true).args(["name", "id"]))]
-pub struct Delete {
+pub struct DeleteArgs {
     /// Path in the cluster
     #[arg(long, value_name = "NAME")]
     pub name: Option<OsString>,
-    /// File id, as `list` and `stat` show it
+    /// File id, as shown by `list` and `stat`
     #[arg(long, value_name = "ID")]
     pub id: Option<FileId>,
 }
 
-pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
+pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliError> {
     let remote = cluster_path(&args.name)?;
     parent_and_name(&args.name)?;
     let manifests = manifest_dir(context)?;
-    let bar = Bar::new(context.out, &args.name);
-    let uploaded = context.with_dfs(async |dfs| {
+    let bar = TransferProgress::new(context.out, &args.name);
+    let uploaded = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
         Ok(dfs_client::transfer::upload(
             dfs,
@@ -103,12 +104,12 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
         hint if !args.resume
             && !matches!(
                 failure.exit,
-                Exit::Usage | Exit::NotFound | Exit::AlreadyExists
+                ExitStatus::Usage | ExitStatus::NotFound | ExitStatus::AlreadyExists
             )
             && has_stored() =>
         {
-            let resume = "`--resume` continues where this upload stopped";
-            // To run the same command again would send everything again.
+            let resume = "add `--resume` to continue this upload";
+            // The default hint, to run the command again, would upload everything again.
             let hint = hint.as_ref().filter(|_| failure.code != "session_expired");
             let all = hint.map_or_else(|| resume.to_owned(), |hint| format!("{hint}; {resume}"));
             failure.hint(all)
@@ -116,7 +117,7 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
         _ => failure,
     })?;
     uploaded
-        .remarks
+        .notices
         .iter()
         .for_each(|remark| context.out.warn(remark));
     if context.out.json {
@@ -125,26 +126,26 @@ pub(super) fn upload(context: &Context, args: &Upload) -> Result<(), Failure> {
         object.insert("reused_bytes".into(), uploaded.reused_bytes.into());
         object.insert("sent_chunks".into(), uploaded.sent_chunks.into());
         object.insert("sent_bytes".into(), uploaded.sent_bytes.into());
-        object.insert("remarks".into(), uploaded.remarks.into());
-        return context.out.value(&object);
+        object.insert("warnings".into(), uploaded.notices.into());
+        return context.out.print_json(&object);
     }
     if args.resume && uploaded.reused_chunks > 0 {
         let kept = bytes(uploaded.reused_bytes);
         let sent = bytes(uploaded.sent_bytes);
         context.out.note(format!(
-            "resumed: {kept} were stored already, {sent} were sent"
+            "resumed the upload: reused {kept} and sent {sent}"
         ));
     }
     transferred(context.out, "uploaded", &remote, &uploaded.attr)
 }
 
-pub(super) fn download(context: &Context, args: &Download) -> Result<(), Failure> {
+pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), CliError> {
     let remote = cluster_path(&args.name)?;
     let (_, name) = parent_and_name(&args.name)?;
     let default = || context.global.output_dir.join(OsStr::from_bytes(&name));
     let out = args.out.clone().unwrap_or_else(default);
-    let bar = Bar::new(context.out, &args.name);
-    let attr = context.with_dfs(async |dfs| {
+    let bar = TransferProgress::new(context.out, &args.name);
+    let attr = context.with_client(async |dfs| {
         let progress = |done, total| bar.set(done, total);
         Ok(dfs_client::transfer::download(dfs, &remote, &out, progress).await?)
     });
@@ -159,7 +160,7 @@ pub(super) fn download(context: &Context, args: &Download) -> Result<(), Failure
 
 /// The default directory for manifests. As they must survive a reboot, this is the state directory of the XDG base
 /// directory specification.
-fn manifest_dir(context: &Context) -> Result<PathBuf, Failure> {
+fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
     if let Some(dir) = &context.global.manifest_dir {
         return Ok(dir.clone());
     }
@@ -170,15 +171,15 @@ fn manifest_dir(context: &Context) -> Result<PathBuf, Failure> {
     };
     let state = absolute("XDG_STATE_HOME")
         .or_else(|| absolute("HOME").map(|home| home.join(".local/state")));
-    let message = "no directory for upload manifests: neither XDG_STATE_HOME nor HOME is set";
+    let message = "cannot choose a directory for upload manifests: neither XDG_STATE_HOME nor HOME is set";
     state
         .map(|dir| dir.join("dfs/uploads"))
-        .ok_or_else(|| Failure::usage(message).hint("give --manifest-dir DIR"))
+        .ok_or_else(|| CliError::usage(message).hint("specify --manifest-dir DIR"))
 }
 
-fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), Failure> {
+fn transferred(out: Output, done: &str, path: &[u8], attr: &Attr) -> Result<(), CliError> {
     if out.json {
-        return out.value(&file_json(path, attr));
+        return out.print_json(&file_json(path, attr));
     }
     if out.quiet {
         return Ok(());
@@ -205,16 +206,16 @@ fn file_json(path: &[u8], attr: &Attr) -> Map<String, Value> {
     object
 }
 
-pub(super) fn list(context: &Context, args: &List) -> Result<(), Failure> {
+pub(super) fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
     let prefix = &prefix[prefix.iter().take_while(|b| **b == b'/').count()..];
     let out = context.out;
-    context.with_dfs(async |dfs| {
+    context.with_client(async |dfs| {
         let mut first = true;
-        let mut is_begun = false;
+        let mut has_started = false;
         each_page(dfs, prefix, |files| {
-            // Printed only after the cluster has answered, so that an error leaves no partial output.
-            if out.json && !std::mem::replace(&mut is_begun, true) {
+            // Printed only after the first response, so that an error leaves no partial output.
+            if out.json && !std::mem::replace(&mut has_started, true) {
                 out.line("[")?;
             }
             // Links and special files are skipped: they have no content and no file id.
@@ -244,17 +245,17 @@ fn listed(out: Output, file: &ListedFile, first: bool) -> String {
     format!(
         "{:>14}  {}  {id}  {}",
         file.attr.size,
-        utc(file.attr.mtime_ns),
+        format_utc(file.attr.mtime_ns),
         escape(&from_root(&file.path))
     )
 }
 
 /// Fetches all pages and calls `each` with the files of each page.
 async fn each_page(
-    dfs: &Dfs,
+    dfs: &Client,
     prefix: &[u8],
-    mut each: impl FnMut(&[ListedFile]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut each: impl FnMut(&[ListedFile]) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     let mut after = vec![];
     loop {
         let page = dfs.list_files(prefix, &after, PAGE).await?;
@@ -266,32 +267,32 @@ async fn each_page(
     }
 }
 
-pub(super) fn delete(context: &Context, args: &Delete) -> Result<(), Failure> {
-    let paths = context.with_dfs(async |dfs| {
+pub(super) fn delete(context: &Context, args: &DeleteArgs) -> Result<(), CliError> {
+    let paths = context.with_client(async |dfs| {
         let paths = match (&args.name, args.id) {
             (Some(name), _) => vec![name.clone()],
             (None, Some(id)) => names_of(dfs, id).await?,
-            (None, None) => return Err(Failure::usage("--name or --id is needed")),
+            (None, None) => return Err(CliError::usage("--name or --id is required")),
         };
         for path in &paths {
             let (parent, name) = parent_and_name(path)?;
-            let parent = dfs.resolve(&parent).await.on("cannot find", &parent)?;
+            let parent = dfs.resolve(&parent).await.context("cannot find", &parent)?;
             if let Some(id) = args.id
                 && dfs
                     .lookup(parent.ino, &name)
                     .await
-                    .on("cannot delete", &cluster_path(path)?)?
+                    .context("cannot delete", &cluster_path(path)?)?
                     .file_id
                     != Some(id)
             {
                 let path = escape(&from_root(path.as_bytes()));
-                return Err(Failure::not_found(format!(
-                    "{path} was replaced in the meantime and is kept"
+                return Err(CliError::not_found(format!(
+                    "cannot delete {path}: it was replaced in the meantime"
                 )));
             }
             dfs.unlink(parent.ino, &name)
                 .await
-                .on("cannot delete", &cluster_path(path)?)?;
+                .context("cannot delete", &cluster_path(path)?)?;
         }
         Ok(paths)
     })?;
@@ -303,7 +304,7 @@ pub(super) fn delete(context: &Context, args: &Delete) -> Result<(), Failure> {
         });
         return context
             .out
-            .value(&json!({ "deleted": deleted.collect::<Vec<_>>() }));
+            .print_json(&json!({ "deleted": deleted.collect::<Vec<_>>() }));
     }
     if context.out.quiet {
         return Ok(());
@@ -316,7 +317,7 @@ pub(super) fn delete(context: &Context, args: &Delete) -> Result<(), Failure> {
 }
 
 /// All paths of the version `id`. The cluster has no index from versions to names, so this scans all files.
-async fn names_of(dfs: &Dfs, id: FileId) -> Result<Vec<OsString>, Failure> {
+async fn names_of(dfs: &Client, id: FileId) -> Result<Vec<OsString>, CliError> {
     let mut found = vec![];
     each_page(dfs, b"", |files| {
         let matching = files.iter().filter(|file| file.attr.file_id == Some(id));
@@ -325,7 +326,7 @@ async fn names_of(dfs: &Dfs, id: FileId) -> Result<Vec<OsString>, Failure> {
     })
     .await?;
     if found.is_empty() {
-        return Err(Failure::not_found(format!("no file has the id {id}")).hint(
+        return Err(CliError::not_found(format!("no file has the id {id}")).hint(
             "a file gets a new id when it is replaced; `dfsctl list` shows the current ids",
         ));
     }
@@ -333,13 +334,13 @@ async fn names_of(dfs: &Dfs, id: FileId) -> Result<Vec<OsString>, Failure> {
 }
 
 /// A progress bar that appears once the size is known.
-struct Bar {
+struct TransferProgress {
     bar: OnceLock<ProgressBar>,
     shown: bool,
     name: String,
 }
 
-impl Bar {
+impl TransferProgress {
     fn new(out: Output, name: &OsStr) -> Self {
         let name = Path::new(name).file_name().unwrap_or(name);
         Self {
@@ -354,7 +355,6 @@ impl Bar {
             return;
         }
         let bar = self.bar.get_or_init(|| {
-            // Ten updates per second look smooth and cost the terminal nothing.
             let bar =
                 ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10));
             let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ETA {eta}";

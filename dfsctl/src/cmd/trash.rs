@@ -1,9 +1,10 @@
-//! Removed and replaced content: `trash list`, `trash restore`, `trash empty`, `trash retention`.
+//! Removed and replaced content: `trash list`, `trash restore`, `trash empty` and `trash
+//! retention`.
 //!
-//! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode, uid, gid, mtime_ns,
-//! inode}`, sorted by path and, for the same path, oldest first. `restore` prints `{restored: [{id, path, path_hex?}],
-//! left: [{path, path_hex?, code, message}]}`, where `left` lists what stays in the trash and why. `empty` prints
-//! `{versions, bytes}`; `retention` prints `{retention_ms, versions, given_up: {versions, bytes}}`.
+//! JSON: `list` prints an array of `{id, path, path_hex?, reason, at_ns, expires_ns, size, mode,
+//! uid, gid, mtime_ns, inode}`, sorted by path and then oldest first. `restore` prints `{restored:
+//! [{id, path, path_hex?}], skipped: [{path, path_hex?, code, message}]}`. `empty` prints
+//! `{versions, bytes}`; `retention` prints `{retention_ms, versions, evicted: {versions, bytes}}`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,10 +16,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_client::Dfs;
+use dfs_client::Client;
 use dfs_common::{
     ErrorCode, FileId, FileKind, InodeId,
-    units::{Span, utc},
+    units::{HumanDuration, format_utc},
 };
 use dfs_proto::{
     convert,
@@ -28,18 +29,19 @@ use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressFinish};
 use serde_json::{Map, Value, json};
 
-use super::change::make_all;
+use super::fs::create_dir_all;
 use crate::{
-    context::{Context, On, cluster_path, masked, owner, parent_and_name, wrong_root},
-    exit::Exit,
-    failure::Failure,
+    context::{Context, PathContext, cluster_path, apply_umask, owner, parent_and_name, wrong_root},
+    exit::ExitStatus,
+    error::CliError,
     output::Output,
-    text::{bytes, counted, escape, hex, json_name},
+    format::{bytes, counted, counted_is, escape, hex, json_name},
 };
 
 /// Entries per request.
 const PAGE: u32 = 1024;
-/// Most files that are restored at a time. One by one, those of a large tree would leave the trash before their turn.
+/// Maximum number of concurrent restores. If a large tree were restored serially, its entries could
+/// expire before their turn.
 const RESTORES_IN_FLIGHT_MAX: usize = 64;
 
 /// `dfsctl trash`.
@@ -53,40 +55,40 @@ kept. Content that was current for less than ten seconds is kept only while the 
 the same path. If a file is removed while a program has it open for writing, its content comes into the trash when the
 program closes it. Directories are not kept; `restore --parents` creates them again. When space runs short, the oldest
 entries are deleted early.")]
-pub struct Trash {
-    /// What to do.
+pub struct TrashArgs {
+    /// The subcommand.
     #[command(subcommand)]
-    pub verb: TrashVerb,
+    pub verb: TrashCommand,
 }
 
-/// What to do with the trash.
+/// Subcommands of `dfsctl trash`.
 #[derive(Subcommand, Debug)]
-pub enum TrashVerb {
-    /// Show what can be restored
+pub enum TrashCommand {
+    /// List the contents of the trash
     List(List),
-    /// Restore removed or replaced content as a file; never overwrites
+    /// Restore removed or replaced content; never overwrites a file
     Restore(Restore),
-    /// Delete content before its retention ends
+    /// Permanently delete entries before they expire
     Empty(Empty),
-    /// Show or change how long content stays restorable
+    /// Show or change how long entries are kept
     Retention(Retention),
 }
 
 /// `dfsctl trash list`.
 #[derive(Args, Debug)]
 pub struct List {
-    /// Only entries whose path starts with this
+    /// List only entries whose path starts with PREFIX
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Only what was removed or replaced within the last TIME
+    /// List only entries from the last TIME
     #[arg(long, value_name = "TIME")]
-    pub since: Option<Span>,
+    pub since: Option<HumanDuration>,
 }
 
 /// `dfsctl trash restore`.
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// Original path (restores its newest content), or an id from `trash list`
+    /// Original path (restores its newest version), or an id from `trash list`
     #[arg(value_name = "WHAT")]
     pub what: OsString,
     /// Where to restore it [default: the original path]
@@ -95,8 +97,7 @@ pub struct Restore {
     /// Create missing parents
     #[arg(short, long)]
     pub parents: bool,
-    /// Restore everything below the path, with its directories: the newest content of each path where no file exists
-    /// now
+    /// Restore the newest version of every missing file below the path
     #[arg(short, long)]
     pub recursive: bool,
 }
@@ -104,13 +105,13 @@ pub struct Restore {
 /// `dfsctl trash empty`.
 #[derive(Args, Debug)]
 pub struct Empty {
-    /// Only what was removed or replaced more than TIME ago
+    /// Delete only entries older than TIME
     #[arg(long, value_name = "TIME")]
-    pub older: Option<Span>,
-    /// Do not ask
+    pub older_than: Option<HumanDuration>,
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    /// Only this path and everything below it
+    /// Delete only entries at or below this path
     #[arg(value_name = "PATH")]
     pub path: Option<OsString>,
 }
@@ -118,26 +119,26 @@ pub struct Empty {
 /// `dfsctl trash retention`.
 #[derive(Args, Debug)]
 pub struct Retention {
-    /// New retention, such as 12h or 7d; 0 keeps nothing. Older content is deleted
+    /// New retention, such as 12h or 7d; older entries are deleted; 0 disables the trash
     #[arg(value_name = "TIME")]
-    pub time: Option<Span>,
-    /// Do not ask before deleting content
+    pub time: Option<HumanDuration>,
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
 }
 
-pub(super) fn run(context: &Context, args: &Trash) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
     match &args.verb {
-        TrashVerb::List(args) => list(context, args),
-        TrashVerb::Restore(args) => restore(context, args),
-        TrashVerb::Empty(args) => empty(context, args),
-        TrashVerb::Retention(args) => retention(context, args),
+        TrashCommand::List(args) => list(context, args),
+        TrashCommand::Restore(args) => restore(context, args),
+        TrashCommand::Empty(args) => empty(context, args),
+        TrashCommand::Retention(args) => retention(context, args),
     }
 }
 
-/// The time `ago` before now, in nanoseconds since the Unix epoch. By the time of the cluster, which dates the trash and
-/// the events: the clock of this machine may be wrong.
-pub(super) async fn before_now(dfs: &Dfs, ago: Duration) -> Result<i64, Failure> {
+/// The time `ago` before now, in nanoseconds since the Unix epoch. Uses cluster time, like the
+/// timestamps of trash entries and events, because the local clock may be wrong.
+pub(super) async fn before_now(dfs: &Client, ago: Duration) -> Result<i64, CliError> {
     Ok(before(dfs.cluster_status().await?.now_ns, ago))
 }
 
@@ -148,7 +149,7 @@ fn before(now_ns: i64, ago: Duration) -> i64 {
         .max(1)
 }
 
-fn list(context: &Context, args: &List) -> Result<(), Failure> {
+fn list(context: &Context, args: &List) -> Result<(), CliError> {
     let out = context.out;
     let path = args
         .prefix
@@ -156,9 +157,9 @@ fn list(context: &Context, args: &List) -> Result<(), Failure> {
         .unwrap_or_default()
         .as_bytes()
         .to_vec();
-    context.with_dfs(async |dfs| {
+    context.with_client(async |dfs| {
         let since_ns = match args.since {
-            Some(Span(ago)) => before_now(dfs, ago).await?,
+            Some(HumanDuration(ago)) => before_now(dfs, ago).await?,
             None => 0,
         };
         let filter = TrashFilter {
@@ -167,10 +168,10 @@ fn list(context: &Context, args: &List) -> Result<(), Failure> {
             ..TrashFilter::default()
         };
         let mut first = true;
-        let mut is_begun = false;
+        let mut has_started = false;
         each_page(dfs, filter, |entries| {
-            // Printed only after the cluster has answered, so that an error leaves no partial output.
-            if !std::mem::replace(&mut is_begun, true) {
+            // Printed only after the first response, so that an error leaves no partial output.
+            if !std::mem::replace(&mut has_started, true) {
                 out.line(if out.json { "[" } else { HEADING })?;
             }
             let lines: Vec<String> = entries
@@ -184,18 +185,18 @@ fn list(context: &Context, args: &List) -> Result<(), Failure> {
     })
 }
 
-/// Versions in the trash that were at `path`, which starts with a slash, and those of the file `ino` that is there now:
-/// what is overwritten in a file with several names is listed under only one of them. Returns the newest `limit`
-/// versions, newest first.
-pub(super) async fn earlier(
-    dfs: &Dfs,
+/// Returns the newest `limit` trash entries, newest first, for `path` (with a leading slash) and
+/// for the inode `ino`. The inode is needed because overwritten content of a file with several hard
+/// links is listed under only one of its paths.
+pub(super) async fn earlier_versions(
+    dfs: &Client,
     path: &[u8],
     ino: Option<InodeId>,
     limit: usize,
-) -> Result<Vec<TrashEntry>, Failure> {
+) -> Result<Vec<TrashEntry>, CliError> {
     let at_path = TrashFilter {
         path: path.to_vec().into(),
-        whole: true,
+        subtree: true,
         ..TrashFilter::default()
     };
     let of_file = ino.map(|ino| TrashFilter {
@@ -232,7 +233,7 @@ fn listed(out: Output, entry: &TrashEntry, first: bool) -> String {
             Value::Object(entry_json(entry))
         );
     }
-    let at = utc(entry.at_ns);
+    let at = format_utc(entry.at_ns);
     let id = hex(&entry.file_id);
     let path = escape(&entry.path);
     format!(
@@ -268,10 +269,10 @@ fn entry_json(entry: &TrashEntry) -> Map<String, Value> {
 
 /// Fetches all pages and calls `each` with the entries of each page.
 async fn each_page(
-    dfs: &Dfs,
+    dfs: &Client,
     filter: TrashFilter,
-    mut each: impl FnMut(Vec<TrashEntry>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut each: impl FnMut(Vec<TrashEntry>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     let mut after: Option<TrashCursor> = None;
     loop {
         let page = dfs.list_trash(filter.clone(), after, PAGE).await?;
@@ -283,8 +284,8 @@ async fn each_page(
     }
 }
 
-fn restore(context: &Context, args: &Restore) -> Result<(), Failure> {
-    let (done, left) = context.with_dfs(async |dfs| {
+fn restore(context: &Context, args: &Restore) -> Result<(), CliError> {
+    let (done, skipped) = context.with_client(async |dfs| {
         if args.recursive {
             return restore_below(context, dfs, args).await;
         }
@@ -293,24 +294,25 @@ fn restore(context: &Context, args: &Restore) -> Result<(), Failure> {
             .to
             .clone()
             .unwrap_or_else(|| OsString::from_vec(entry.path.to_vec()));
-        let access = Access::of_parent(&cluster_path(&to)?, &entry);
+        let access = DirOwnership::of_parent(&cluster_path(&to)?, &entry);
         restore_one(dfs, &entry, &to, args.parents.then_some(&access)).await?;
         Ok((vec![(entry, to)], vec![]))
     })?;
-    report_restored(context, args, &done, &left)?;
+    report_restored(context, args, &done, &skipped)?;
     if (args.recursive || args.parents) && done.iter().any(|(entry, _)| !is_own(entry)) {
         context
             .out
-            .note("directories that were missing are open only to the owner of their files: check their permissions");
+            .note("recreated directories are accessible only to the owner of their files; check \
+             their permissions");
     }
-    match left
+    match skipped
         .iter()
-        .filter(|(_, failure)| failure.exit != Exit::AlreadyExists)
+        .filter(|(_, failure)| failure.exit != ExitStatus::AlreadyExists)
         .count() as u64
     {
         0 => Ok(()),
         n => Err(
-            Failure::local(format!("{} could not be restored", counted(n, "file")))
+            CliError::local(format!("cannot restore {}", counted(n, "file")))
                 .hint("restore them one by one with --to PATH"),
         ),
     }
@@ -320,8 +322,8 @@ fn report_restored(
     context: &Context,
     args: &Restore,
     done: &[(TrashEntry, OsString)],
-    left: &[(OsString, Failure)],
-) -> Result<(), Failure> {
+    skipped: &[(OsString, CliError)],
+) -> Result<(), CliError> {
     if context.out.json {
         let restored = done.iter().map(|(entry, to)| {
             let mut object = Map::new();
@@ -329,28 +331,28 @@ fn report_restored(
             json_name(&mut object, "path", to.as_bytes());
             Value::Object(object)
         });
-        let left = left.iter().map(|(path, failure)| {
+        let skipped = skipped.iter().map(|(path, failure)| {
             let mut object = Map::new();
             json_name(&mut object, "path", path.as_bytes());
             object.insert("code".into(), failure.code.into());
             object.insert("message".into(), failure.message.clone().into());
             Value::Object(object)
         });
-        return context.out.value(
-            &json!({ "restored": restored.collect::<Vec<_>>(), "left": left.collect::<Vec<_>>() }),
+        return context.out.print_json(
+            &json!({ "restored": restored.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
         );
     }
-    name_left(context, left);
+    warn_skipped(context, skipped);
     if context.out.quiet {
         return Ok(());
     }
     if args.recursive {
         return context
             .out
-            .line(format!("{} restored", counted(done.len() as u64, "file")));
+            .line(format!("restored {}", counted(done.len() as u64, "file")));
     }
     done.iter().try_for_each(|(entry, to)| {
-        let at = utc(entry.at_ns);
+        let at = format_utc(entry.at_ns);
         let to = escape(to.as_bytes());
         context.out.line(format!(
             "restored {to}: {}, {} at {at} UTC",
@@ -361,14 +363,14 @@ fn report_restored(
 }
 
 /// Prints why each file stays in the trash.
-fn name_left(context: &Context, left: &[(OsString, Failure)]) {
-    left.iter()
+fn warn_skipped(context: &Context, skipped: &[(OsString, CliError)]) {
+    skipped.iter()
         .for_each(|(_, failure)| context.out.warn(&failure.message));
 }
 
 /// Finds an entry by id, or the newest one of the file at a path.
-async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
-    let missing = || Failure::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
+async fn find(dfs: &Client, what: &OsStr) -> Result<TrashEntry, CliError> {
+    let missing = || CliError::not_found(format!("{} is not in the trash", escape(what.as_bytes())));
     if let Some(id) = what
         .to_str()
         .filter(|text| !text.starts_with('/'))
@@ -379,7 +381,7 @@ async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
             ..TrashFilter::default()
         };
         return dfs.list_trash(filter, None, 1).await?.entries.pop().ok_or_else(|| {
-            missing().hint("`dfsctl trash list` shows what is in it; a file gets a new id each time it is written")
+            missing().hint("see `dfsctl trash list`; a file gets a new id each time it is written")
         });
     }
     let path = cluster_path(what)?;
@@ -390,7 +392,7 @@ async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
         // A path that does not exist is the usual case.
         Err(_) => None,
     };
-    if let Some(entry) = earlier(dfs, &whole, file, 1).await?.pop() {
+    if let Some(entry) = earlier_versions(dfs, &whole, file, 1).await?.pop() {
         return Ok(TrashEntry {
             path: whole.into(),
             ..entry
@@ -399,7 +401,7 @@ async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
     let mut below = 0;
     let filter = TrashFilter {
         path: path.clone().into(),
-        whole: true,
+        subtree: true,
         ..TrashFilter::default()
     };
     each_page(dfs, filter, |entries| {
@@ -409,12 +411,12 @@ async fn find(dfs: &Dfs, what: &OsStr) -> Result<TrashEntry, Failure> {
     .await?;
     Err(missing().hint(match below {
         0 => wrong_root(&path).unwrap_or_else(|| {
-            "`dfsctl trash list` shows what is in it. If a program still has the file open for writing, the content comes \
-             into the trash when the program closes it: try again then"
+            "see `dfsctl trash list`; a file that is still open for writing enters the trash \
+             when it is closed"
                 .to_owned()
         }),
         n => format!(
-            "{} from below it can be restored: `dfsctl trash restore --recursive {}`",
+            "run `dfsctl trash restore --recursive {1}` to restore {0} below it",
             counted(n, "file"),
             escape(what.as_bytes())
         ),
@@ -425,15 +427,17 @@ fn is_own(entry: &TrashEntry) -> bool {
     entry.uid == owner().0
 }
 
-/// To whom directories are given that a restoration makes again. Their own permissions are lost.
-struct Access {
-    /// User of the files below each directory, and the group of the first; `None` if there are several users.
+/// Chooses the owner and mode of directories that a restore recreates. The trash does not keep
+/// their original attributes.
+struct DirOwnership {
+    /// For each directory, the common owner of the files below it and the group of the first file;
+    /// `None` if the owners differ.
     owners: HashMap<Vec<u8>, Option<(u32, u32)>>,
     own: (u32, u32),
     mode: u32,
 }
 
-impl Access {
+impl DirOwnership {
     fn new(entries: &[TrashEntry]) -> Self {
         let mut owners: HashMap<Vec<u8>, Option<(u32, u32)>> = HashMap::new();
         for entry in entries {
@@ -450,11 +454,12 @@ impl Access {
         Self {
             owners,
             own: owner(),
-            mode: masked(0o777),
+            mode: apply_umask(0o777),
         }
     }
 
-    /// For a single file that is restored to `path`. The directories above its own may be for others too.
+    /// For a single file restored to `path`. Only its parent gets its owner, because higher
+    /// directories may be shared.
     fn of_parent(path: &[u8], entry: &TrashEntry) -> Self {
         let parent = path
             .iter()
@@ -467,12 +472,12 @@ impl Access {
         Self {
             owners,
             own: owner(),
-            mode: masked(0o777),
+            mode: apply_umask(0o777),
         }
     }
 
-    /// Mode, user and group. Whoever restores the files of another user must not open them to all; a directory with the
-    /// files of several users stays his own.
+    /// Returns the mode, user and group for `dir`. A directory with only another user's files is
+    /// private to that user; any other belongs to the caller.
     fn of(&self, dir: &[u8]) -> (u32, (u32, u32)) {
         match self.owners.get(dir) {
             Some(Some(owner)) if owner.0 != self.own.0 => (0o700, *owner),
@@ -481,13 +486,13 @@ impl Access {
     }
 }
 
-/// Restores a file. Makes its missing directories if `parents` tells how.
+/// Restores a file. If `parents` is given, also creates its missing parent directories.
 async fn restore_one(
-    dfs: &Dfs,
+    dfs: &Client,
     entry: &TrashEntry,
     to: &OsStr,
-    parents: Option<&Access>,
-) -> Result<(), Failure> {
+    parents: Option<&DirOwnership>,
+) -> Result<(), CliError> {
     let (parent, name) = parent_and_name(to)?;
     let path = cluster_path(to)?;
     let dir = match dfs.resolve(&parent).await {
@@ -495,37 +500,39 @@ async fn restore_one(
             if error.code == ErrorCode::NotFound
                 && let Some(access) = parents =>
         {
-            make_all(dfs, OsStr::from_bytes(&parent), |dir| access.of(dir)).await?;
-            dfs.resolve(&parent).await.on("cannot find", &parent)?
+            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| access.of(dir)).await?;
+            dfs.resolve(&parent).await.context("cannot find", &parent)?
         }
         Err(error) if error.code == ErrorCode::NotFound => {
-            return Err(Failure::not_found(format!(
-                "cannot restore /{}: its directory is gone",
+            return Err(CliError::not_found(format!(
+                "cannot restore /{}: its parent directory does not exist",
                 escape(&path)
             ))
-            .hint("--parents makes it again, --to PATH restores to another place"));
+            .hint("use --parents to recreate it, or --to PATH to restore elsewhere"));
         }
-        found => found.on("cannot find", &parent)?,
+        found => found.context("cannot find", &parent)?,
     };
-    let id = convert::file_id(&entry.file_id).map_err(|error| Failure::of(error.code, error))?;
+    let id = convert::file_id(&entry.file_id).map_err(|error| CliError::from_code(error.code, error))?;
     match dfs.restore(id, dir.ino, &name).await {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
-            Err(Failure::of(ErrorCode::AlreadyExists, format!("cannot restore /{}: it already exists", escape(&path)))
-                .hint("nothing is overwritten: restore to another name with --to PATH, or rename the existing file"))
+            Err(CliError::from_code(ErrorCode::AlreadyExists, format!("cannot restore /{}: it already exists", escape(&path)))
+                .hint("use --to PATH to restore under another name, or rename the existing file"))
         }
-        Err(error) if error.code == ErrorCode::NotFound => Err(Failure::not_found(format!(
-            "cannot restore /{}: it left the trash, or its directory is gone",
+        Err(error) if error.code == ErrorCode::NotFound => Err(CliError::not_found(format!(
+            "cannot restore /{}: it is no longer in the trash, or its parent directory was \
+             removed",
             escape(&path)
         ))),
-        restored => restored.on("cannot restore", &path).map(drop),
+        restored => restored.context("cannot restore", &path).map(drop),
     }
 }
 
 /// The restored files with their new paths, and those that stay in the trash with the reason.
-type RestoredBelow = (Vec<(TrashEntry, OsString)>, Vec<(OsString, Failure)>);
+type RestoredBelow = (Vec<(TrashEntry, OsString)>, Vec<(OsString, CliError)>);
 
-/// Whether `all`, which is sorted by path, also has entries below the path of `entry`: there was a file and at another time
-/// a directory. Only one of them can be restored, and it is the file, so it has to come first.
+/// Whether `all`, which is sorted by path, has entries below the path of `entry`, meaning that the
+/// path was a file at one time and a directory at another. The file takes precedence, so it is
+/// restored first.
 fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
     let below = [&entry.path[..], b"/"].concat();
     let next = all.partition_point(|other| other.path < below);
@@ -537,13 +544,13 @@ fn is_above(entry: &TrashEntry, all: &[TrashEntry]) -> bool {
 /// or if it cannot be restored, for example because one of its parent directories is now a file.
 async fn restore_below(
     context: &Context,
-    dfs: &Dfs,
+    dfs: &Client,
     args: &Restore,
-) -> Result<RestoredBelow, Failure> {
+) -> Result<RestoredBelow, CliError> {
     let path = cluster_path(&args.what)?;
     let filter = TrashFilter {
         path: path.clone().into(),
-        whole: true,
+        subtree: true,
         ..TrashFilter::default()
     };
     // The newest version of a path comes last, possibly on the next page.
@@ -559,21 +566,21 @@ async fn restore_below(
     })
     .await?;
     if newest.is_empty() {
-        let missing = Failure::not_found(format!(
+        let missing = CliError::not_found(format!(
             "nothing below {} is in the trash",
             escape(args.what.as_bytes())
         ));
         return Err(missing.hint(
-            wrong_root(&path).unwrap_or_else(|| "`dfsctl trash list` shows what is in it".into()),
+            wrong_root(&path).unwrap_or_else(|| "see `dfsctl trash list`".into()),
         ));
     }
     let mut done = Vec::new();
-    let mut left = Vec::new();
+    let mut skipped = Vec::new();
     let bar = match context.out.shows_progress() {
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
     };
-    let access = Access::new(&newest);
+    let access = DirOwnership::new(&newest);
     let is_above: Vec<bool> = newest
         .iter()
         .map(|entry| is_above(entry, &newest))
@@ -594,46 +601,45 @@ async fn restore_below(
             match restored {
                 Ok(()) => done.push((entry, to)),
                 // If the cluster is unreachable, the remaining files would fail too.
-                Err(failure) if failure.exit == Exit::Unreachable => {
+                Err(failure) if failure.exit == ExitStatus::Unreachable => {
                     bar.finish_and_clear();
-                    name_left(context, &left);
+                    warn_skipped(context, &skipped);
                     return Err(failure);
                 }
-                Err(failure) => left.push((to, failure)),
+                Err(failure) => skipped.push((to, failure)),
             }
         }
     }
     bar.finish_and_clear();
     if done.is_empty()
-        && left
+        && skipped
             .iter()
-            .all(|(_, failure)| failure.exit == Exit::AlreadyExists)
+            .all(|(_, failure)| failure.exit == ExitStatus::AlreadyExists)
     {
-        name_left(context, &left);
-        return Err(Failure::of(
+        warn_skipped(context, &skipped);
+        return Err(CliError::from_code(
             ErrorCode::AlreadyExists,
             format!(
-                "nothing was restored: {} already there",
-                counted(left.len() as u64, "file")
+                "nothing was restored: {} already present", counted_is(skipped.len() as u64, "file")
             ),
         )
-        .hint("nothing is overwritten: restore single files with --to PATH"));
+        .hint("use --to PATH to restore individual files under another name"));
     }
-    Ok((done, left))
+    Ok((done, skipped))
 }
 
-/// What was removed or replaced more than `ago` before `now_ns`. Even without `ago`, this has an end: what comes into the
-/// trash while the user is being asked is not part of the question.
-fn removed_before(now_ns: i64, ago: Option<Span>) -> TrashFilter {
-    let until_ns = before(now_ns, ago.map_or(Duration::ZERO, |Span(ago)| ago));
+/// A filter for entries older than `ago` at `now_ns`. It has an upper bound even without `ago`, so
+/// that entries that arrive during the confirmation prompt are not deleted.
+fn removed_before(now_ns: i64, ago: Option<HumanDuration>) -> TrashFilter {
+    let until_ns = before(now_ns, ago.map_or(Duration::ZERO, |HumanDuration(ago)| ago));
     TrashFilter {
-        whole: true,
+        subtree: true,
         until_ns,
         ..TrashFilter::default()
     }
 }
 
-fn empty(context: &Context, args: &Empty) -> Result<(), Failure> {
+fn empty(context: &Context, args: &Empty) -> Result<(), CliError> {
     let path = args
         .path
         .as_deref()
@@ -641,31 +647,31 @@ fn empty(context: &Context, args: &Empty) -> Result<(), Failure> {
         .transpose()?
         .unwrap_or_default();
     let out = context.out;
-    let (versions, size) = context.with_dfs(async |dfs| {
+    let (versions, size) = context.with_client(async |dfs| {
         let now_ns = dfs.cluster_status().await?.now_ns;
         let filter = TrashFilter {
             path: path.into(),
-            ..removed_before(now_ns, args.older)
+            ..removed_before(now_ns, args.older_than)
         };
         if !args.yes {
-            let (versions, size) = give_up(dfs, &filter, true).await?;
+            let (versions, size) = purge(dfs, &filter, true).await?;
             if versions == 0 {
                 return Ok((0, 0));
             }
-            confirm(out, &words(versions, size)).await?;
+            confirm(out, &describe_versions(versions, size)).await?;
         }
-        give_up(dfs, &filter, false).await
+        purge(dfs, &filter, false).await
     })?;
     if out.json {
-        return out.value(&json!({ "versions": versions, "bytes": size }));
+        return out.print_json(&json!({ "versions": versions, "bytes": size }));
     }
     if out.quiet {
         return Ok(());
     }
     match versions {
-        0 => out.line("nothing to delete"),
+        0 => out.line("there is nothing to delete"),
         _ => out.line(format!(
-            "deleted {} of {}",
+            "deleted {} ({})",
             counted(versions, "version"),
             bytes(size)
         )),
@@ -673,7 +679,7 @@ fn empty(context: &Context, args: &Empty) -> Result<(), Failure> {
 }
 
 /// Drops all matching versions from the trash. With `dry_run`, only counts them.
-async fn give_up(dfs: &Dfs, filter: &TrashFilter, dry_run: bool) -> Result<(u64, u64), Failure> {
+async fn purge(dfs: &Client, filter: &TrashFilter, dry_run: bool) -> Result<(u64, u64), CliError> {
     let mut versions = 0;
     let mut size = 0_u64;
     let mut after = None;
@@ -688,23 +694,23 @@ async fn give_up(dfs: &Dfs, filter: &TrashFilter, dry_run: bool) -> Result<(u64,
     }
 }
 
-fn words(versions: u64, size: u64) -> String {
-    format!("{} of {}", counted(versions, "version"), bytes(size))
+fn describe_versions(versions: u64, size: u64) -> String {
+    format!("{} ({})", counted(versions, "version"), bytes(size))
 }
 
-/// Asks the user whether `what` may be deleted.
+/// Asks the user to confirm the deletion of `what`.
 ///
 /// # Errors
-/// The user declined, or there is no terminal to ask on.
-pub(super) async fn confirm(out: Output, what: &str) -> Result<(), Failure> {
+/// The user declined, or standard input is not a terminal.
+pub(super) async fn confirm(out: Output, what: &str) -> Result<(), CliError> {
     if out.json || !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{what} would be deleted for good"))
-            .hint("--yes does it without asking"));
+        return Err(CliError::usage(format!("{what} would be deleted permanently"))
+            .hint("add --yes to confirm"));
     }
     let asked =
-        write!(io::stderr(), "delete {what} for good? [y/N] ").and_then(|()| io::stderr().flush());
-    asked.map_err(|error| Failure::io("cannot ask", &error))?;
-    // In a separate thread, so that Ctrl-C interrupts the wait for an answer.
+        write!(io::stderr(), "permanently delete {what}? [y/N] ").and_then(|()| io::stderr().flush());
+    asked.map_err(|error| CliError::io("cannot prompt for confirmation", &error))?;
+    // Read in a separate thread, so that Ctrl-C can interrupt the prompt.
     let read = || -> io::Result<String> {
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
@@ -715,22 +721,22 @@ pub(super) async fn confirm(out: Output, what: &str) -> Result<(), Failure> {
         .map_err(io::Error::other)
         .flatten();
     match answer
-        .map_err(|error| Failure::io("cannot read the answer", &error))?
+        .map_err(|error| CliError::io("cannot read the confirmation", &error))?
         .trim()
     {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::local("nothing was deleted")),
+        _ => Err(CliError::local("nothing was deleted")),
     }
 }
 
-fn retention(context: &Context, args: &Retention) -> Result<(), Failure> {
-    let (older, (retention, versions)) = context.with_dfs(async |dfs| {
+fn retention(context: &Context, args: &Retention) -> Result<(), CliError> {
+    let (older, (retention, versions)) = context.with_client(async |dfs| {
         let mut older = (0, 0);
         if let Some(time) = args.time {
             let filter = removed_before(dfs.cluster_status().await?.now_ns, Some(time));
-            older = give_up(dfs, &filter, true).await?;
+            older = purge(dfs, &filter, true).await?;
             if older.0 > 0 && !args.yes {
-                confirm(context.out, &words(older.0, older.1)).await?;
+                confirm(context.out, &describe_versions(older.0, older.1)).await?;
             }
         }
         Ok((
@@ -740,14 +746,14 @@ fn retention(context: &Context, args: &Retention) -> Result<(), Failure> {
     })?;
     if context.out.json {
         let ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let given_up = json!({ "versions": older.0, "bytes": older.1 });
+        let evicted = json!({ "versions": older.0, "bytes": older.1 });
         return context
             .out
-            .value(&json!({ "retention_ms": ms, "versions": versions, "given_up": given_up }));
+            .print_json(&json!({ "retention_ms": ms, "versions": versions, "evicted": evicted }));
     }
     if older.0 > 0 {
         context.out.line(format!(
-            "now deleting {} of {}",
+            "deleting {} ({})",
             counted(older.0, "version"),
             bytes(older.1)
         ))?;
@@ -757,10 +763,10 @@ fn retention(context: &Context, args: &Retention) -> Result<(), Failure> {
     match retention {
         Duration::ZERO => context
             .out
-            .line(format!("nothing is kept; {kept} in the trash")),
+            .line(format!("the trash is disabled and contains {kept}")),
         time => context.out.line(format!(
-            "removed and replaced content is kept for {}; {kept} in the trash",
-            Span(time)
+            "the trash keeps entries for {} and contains {kept}",
+            HumanDuration(time)
         )),
     }
 }
@@ -770,7 +776,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_go_to_the_one_owner_of_their_files() {
+    fn recreated_directories_belong_to_owner_of_their_files() {
         let entry = |path: &'static str, uid| TrashEntry {
             path: path.into(),
             uid,
@@ -793,10 +799,10 @@ mod tests {
             }],
         ]
         .concat();
-        let access = Access {
+        let access = DirOwnership {
             own,
             mode,
-            ..Access::new(&entries)
+            ..DirOwnership::new(&entries)
         };
         let of = |dir: &str| access.of(dir.as_bytes());
         assert_eq!([of("home"), of("home/own")], [(mode, own); 2]);
@@ -804,10 +810,10 @@ mod tests {
             [of("home/ann"), of("home/ann/x"), of("home/bob")],
             [7, 7, 8].map(|id| (0o700, (id, id)))
         );
-        let single = Access {
+        let single = DirOwnership {
             own,
             mode,
-            ..Access::of_parent(b"srv/a/f", &entry("f", 7))
+            ..DirOwnership::of_parent(b"srv/a/f", &entry("f", 7))
         };
         assert_eq!(
             [single.of(b"srv"), single.of(b"srv/a")],
@@ -816,9 +822,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_deleted_that_comes_into_the_trash_after_the_question() {
+    fn empty_ignores_entries_added_after_the_prompt() {
         let until_ns = |ago: Option<u64>| {
-            let ago = ago.map(|seconds| Span(Duration::from_secs(seconds)));
+            let ago = ago.map(|seconds| HumanDuration(Duration::from_secs(seconds)));
             removed_before(5_000_000_000, ago).until_ns
         };
         assert_eq!(

@@ -1,92 +1,93 @@
 //! `wait`: blocks until the cluster reaches a given state.
 //!
-//! JSON: the last [`Status`] received, even if the time is over.
+//! JSON: the last [`ClusterStatus`] received, even after a timeout.
 
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use dfs_common::units::Span;
+use dfs_common::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{context::Context, exit::Exit, failure::Failure, health::Status};
+use crate::{context::Context, exit::ExitStatus, error::CliError, health::ClusterStatus};
 
 /// Interval between status requests. They are cheap for the leader and cause no disk access.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A leader that has not answered for this long counts as unreachable.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A leader that has not responded for this long counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
-/// A new chunk may lack a copy for a few seconds, which is no reason to wait. After this time, a copy that was missing at
-/// the beginning is not on its way any more. An administrator who restarts one storage node after the other needs it.
-const ARRIVAL_MAX: Duration = Duration::from_secs(6);
+/// How long to wait for chunks that are still replicating. A busy cluster always has some, so the
+/// wait is bounded. After this time, every chunk that was replicating at the start is either
+/// complete or counted as under-replicated, which a rolling restart relies on.
+const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(6);
 
-/// Interval between messages that tell the user what is still missing.
-const REMARK_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between progress messages.
+const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// `dfsctl wait`.
 #[derive(Args, Debug)]
-pub struct Wait {
+pub struct WaitArgs {
     /// What to wait for
     #[arg(value_enum)]
-    pub state: State,
-    /// How long to wait; afterwards exit code 5 if the cluster answers, 6 if it does not
+    pub state: TargetState,
+    /// How long to wait; then exit with 5 (unhealthy) or 6 (unreachable)
     #[arg(long, value_name = "TIME", default_value = "5m")]
-    pub timeout: Span,
+    pub timeout: HumanDuration,
 }
 
 /// A state of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum State {
-    /// Every chunk has all its copies, as `dfsctl status` defines it
+pub enum TargetState {
+    /// The cluster is healthy, as defined by `dfsctl status`
     Healthy,
 }
 
 /// # Errors
-/// The cluster did not become healthy, or did not answer, in time.
-pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
-    let State::Healthy = args.state;
-    let patience = args.timeout;
-    let (last, failure) = context.with_dfs(async |dfs| {
-        let deadline = Instant::now() + patience.0;
-        let mut last: Option<Status> = None;
-        let mut answered = Instant::now();
-        let mut told = None;
+/// The cluster did not become healthy, or did not respond, in time.
+pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
+    let TargetState::Healthy = args.state;
+    let timeout = args.timeout;
+    let (last, failure) = context.with_client(async |dfs| {
+        let deadline = Instant::now() + timeout.0;
+        let mut last: Option<ClusterStatus> = None;
+        let mut last_response = Instant::now();
+        let mut last_note = None;
         let mut first = None;
         loop {
             let error = match timeout_at(deadline, dfs.cluster_status()).await {
                 Ok(Ok(wire)) => {
-                    let status = Status::new(wire);
+                    let status = ClusterStatus::new(wire);
                     let begun = *first.get_or_insert_with(Instant::now);
-                    let arriving = status.chunks.unwrap_or_default().arriving;
-                    if status.healthy && (arriving == 0 || begun.elapsed() >= ARRIVAL_MAX) {
+                    let arriving = status.chunks.unwrap_or_default().replicating;
+                    if status.healthy && (arriving == 0 || begun.elapsed() >= REPLICATION_WAIT_MAX) {
                         return Ok((Some(status), None));
                     }
                     if !status.healthy
-                        && told.is_none_or(|told: Instant| told.elapsed() >= REMARK_INTERVAL)
+                        && last_note.is_none_or(|last_note: Instant| last_note.elapsed() >= NOTE_INTERVAL)
                     {
                         context
                             .out
                             .note(format!("waiting: {}", status.problems.join("; ")));
-                        told = Some(Instant::now());
+                        last_note = Some(Instant::now());
                     }
                     last = Some(status);
-                    answered = Instant::now();
+                    last_response = Instant::now();
                     None
                 }
                 Ok(Err(failed)) => {
-                    let failure = Failure::from(failed);
-                    // A wrong address or a wrong cluster does not become right.
-                    if failure.exit != Exit::Unreachable {
+                    let failure = CliError::from(failed);
+                    // Retrying does not fix a wrong address or a wrong cluster.
+                    if failure.exit != ExitStatus::Unreachable {
                         return Err(failure);
                     }
                     Some(failure)
                 }
                 // The last status is outdated unless it was received only a moment ago.
-                Err(_) => (last.is_some() && answered.elapsed() >= SILENCE_MAX)
-                    .then(|| Failure::unreachable("no metadata leader answers any more")),
+                Err(_) => (last.is_some() && last_response.elapsed() >= UNREACHABLE_AFTER)
+                    .then(|| CliError::unreachable("the metadata leader stopped responding")),
             };
             if Instant::now() + POLL_INTERVAL >= deadline {
-                let failure = error.unwrap_or_else(|| give_up(last.as_ref(), patience));
+                let failure = error.unwrap_or_else(|| timeout_error(last.as_ref(), timeout));
                 return Ok((last, Some(failure)));
             }
             sleep(POLL_INTERVAL).await;
@@ -95,7 +96,7 @@ pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
     if context.out.json
         && let Some(status) = &last
     {
-        context.out.value(status)?;
+        context.out.print_json(status)?;
     }
     match failure {
         Some(failure) => Err(failure),
@@ -106,31 +107,31 @@ pub(super) fn wait(context: &Context, args: &Wait) -> Result<(), Failure> {
     }
 }
 
-fn give_up(last: Option<&Status>, patience: Span) -> Failure {
+fn timeout_error(last: Option<&ClusterStatus>, timeout: HumanDuration) -> CliError {
     match last {
-        Some(status) if status.healthy => Failure::unhealthy(format!(
-            "the last copies of new chunks have not arrived within {patience}"
+        Some(status) if status.healthy => CliError::unhealthy(format!(
+            "new chunks are still replicating after {timeout}"
         )),
-        Some(status) => Failure::unhealthy(format!(
-            "not healthy within {patience}: {}",
+        Some(status) => CliError::unhealthy(format!(
+            "the cluster is still not healthy after {timeout}: {}",
             status.problems.join("; ")
         )),
-        None => Failure::unreachable(format!("no metadata leader answered within {patience}")),
+        None => CliError::unreachable(format!("no metadata leader responded within {timeout}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Exit;
+    use crate::exit::ExitStatus;
 
     #[test]
-    fn an_answer_decides_between_unhealthy_and_unreachable() {
-        let patience = Span(Duration::from_secs(1));
-        assert_eq!(give_up(None, patience).exit, Exit::Unreachable);
+    fn timeout_is_unhealthy_only_if_leader_responded() {
+        let timeout = HumanDuration(Duration::from_secs(1));
+        assert_eq!(timeout_error(None, timeout).exit, ExitStatus::Unreachable);
         assert_eq!(
-            give_up(Some(&Status::without_leader(vec![])), patience).exit,
-            Exit::Unhealthy
+            timeout_error(Some(&ClusterStatus::without_leader(vec![])), timeout).exit,
+            ExitStatus::Unhealthy
         );
     }
 }

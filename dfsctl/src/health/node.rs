@@ -1,15 +1,15 @@
-//! A storage node as shown by `dfsctl status` and `dfsctl nodes`.
+//! A storage node as shown by `dfsctl status` and `dfsctl node list`.
 
 use dfs_proto::v1;
 use serde::Serialize;
 
-use super::{FULL_PERCENT, Repair, seconds};
-use crate::text::{bytes, counted, hex, utc};
+use super::{FULL_PERCENT, RepairProgress, seconds};
+use crate::format::{bytes, counted, hex, format_utc};
 
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Node {
-    /// Number assigned by the metadata.
+pub struct StorageNodeStatus {
+    /// Internal id, assigned at registration.
     pub id: u32,
     /// Name of the node.
     pub name: String,
@@ -17,16 +17,16 @@ pub struct Node {
     pub address: String,
     /// Failure domain.
     pub rack: String,
-    /// Health and admin state in one word: `alive`, `suspect`, `dead`, `draining`, `maintenance`.
+    /// Liveness and admin state combined: `alive`, `suspect`, `dead`, `draining` or `maintenance`.
     pub state: String,
     /// The admin state: `in service`, `draining`, `drained`, `maintenance`.
     pub admin: String,
     /// When the maintenance ends, in nanoseconds since the Unix epoch; 0 if the node is not in maintenance.
     pub maintenance_until_ns: i64,
-    /// While the node is being drained: chunks that have too few copies elsewhere.
-    pub rests_chunks: u64,
+    /// While the node is draining: chunks that still have too few replicas elsewhere.
+    pub drain_remaining_chunks: u64,
     /// Bytes of these chunks.
-    pub rests_bytes: u64,
+    pub drain_remaining_bytes: u64,
     /// Capacity in bytes.
     pub capacity_bytes: u64,
     /// Bytes used.
@@ -34,27 +34,27 @@ pub struct Node {
     /// Number of chunks stored.
     pub chunk_count: u64,
     /// Milliseconds since its last heartbeat.
-    pub silent_ms: u64,
+    pub last_seen_ms: u64,
     /// When the node entered its current state, in nanoseconds since the Unix epoch; 0 if unknown.
     pub since_ns: i64,
-    /// What the loss of this node would cost.
-    pub if_it_fails: Cost,
-    /// Whether chunks were lost with a disk of this node, and it is not known yet which ones.
-    pub counts_losses: bool,
-    /// Data directories as last reported; empty until the leader has heard from the node.
-    pub disks: Vec<Disk>,
+    /// Impact of a failure of this node.
+    pub failure_impact: FailureImpact,
+    /// Whether the node lost a disk and the missing replicas have not been identified yet.
+    pub rescan_pending: bool,
+    /// Data directories as last reported; empty until the leader has received a heartbeat.
+    pub disks: Vec<DiskStatus>,
 }
 
 /// A data directory of a storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Disk {
+pub struct DiskStatus {
     /// Random identifier stored in the data directory; hexadecimal.
     pub disk_id: String,
     /// Path of the data directory on its node.
     pub path: String,
     /// Whether the disk failed and was taken out of service.
     pub failed: bool,
-    /// Why the disk was taken out of service; empty if it works.
+    /// Why the disk was taken out of service; empty if it has not failed.
     pub reason: String,
     /// Capacity in bytes.
     pub capacity_bytes: u64,
@@ -62,15 +62,15 @@ pub struct Disk {
     pub used_bytes: u64,
     /// Number of chunks stored.
     pub chunk_count: u64,
-    /// Bad copies in the quarantine of this disk.
-    pub quarantined_copies: u64,
-    /// Bytes of these copies.
+    /// Number of quarantined replicas on this disk.
+    pub quarantined_replicas: u64,
+    /// Size of these replicas in bytes.
     pub quarantined_bytes: u64,
     /// Whether an administrator has paused the scrub of this disk.
     pub scrub_paused: bool,
 }
 
-impl From<v1::DiskReport> for Disk {
+impl From<v1::DiskReport> for DiskStatus {
     fn from(wire: v1::DiskReport) -> Self {
         Self {
             disk_id: hex(&wire.disk_id),
@@ -80,7 +80,7 @@ impl From<v1::DiskReport> for Disk {
             capacity_bytes: wire.capacity_bytes,
             used_bytes: wire.used_bytes,
             chunk_count: wire.chunk_count,
-            quarantined_copies: wire.quarantined_copies,
+            quarantined_replicas: wire.quarantined_replicas,
             quarantined_bytes: wire.quarantined_bytes,
             scrub_paused: wire
                 .scrub
@@ -89,21 +89,21 @@ impl From<v1::DiskReport> for Disk {
     }
 }
 
-/// What the loss of a storage node would cost, in addition to what is already lost.
+/// The impact of a storage node's failure, in addition to what is already lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize)]
-pub struct Cost {
-    /// Chunks whose only live copy is on this node.
+pub struct FailureImpact {
+    /// Chunks whose only live replica is on this node.
     pub lost_chunks: u64,
     /// Bytes of these chunks.
     pub lost_bytes: u64,
-    /// Chunks that would have one live copy left.
+    /// Chunks that would have one live replica left.
     pub endangered_chunks: u64,
     /// Bytes of these chunks.
     pub endangered_bytes: u64,
 }
 
-impl Cost {
-    pub(super) fn words(self) -> String {
+impl FailureImpact {
+    pub(super) fn describe(self) -> String {
         let Self {
             lost_chunks,
             lost_bytes,
@@ -118,7 +118,7 @@ impl Cost {
     }
 }
 
-impl Node {
+impl StorageNodeStatus {
     pub(crate) fn new(wire: v1::NodeStatus) -> Self {
         let state = dfs_proto::convert::state(wire.state)
             .map_or_else(|_| "unknown".into(), |state| state.to_string());
@@ -131,74 +131,76 @@ impl Node {
             state,
             admin: admin.into(),
             maintenance_until_ns: wire.maintenance_until_ns,
-            rests_chunks: wire.rests.unwrap_or_default().chunks,
-            rests_bytes: wire.rests.unwrap_or_default().bytes,
+            drain_remaining_chunks: wire.drain_remaining.unwrap_or_default().chunks,
+            drain_remaining_bytes: wire.drain_remaining.unwrap_or_default().bytes,
             capacity_bytes: wire.capacity_bytes,
             used_bytes: wire.used_bytes,
             chunk_count: wire.chunk_count,
-            silent_ms: wire.silent_ms,
+            last_seen_ms: wire.last_seen_ms,
             since_ns: wire.since_ns,
-            counts_losses: wire.counts_losses,
-            disks: wire.disks.into_iter().map(Disk::from).collect(),
-            if_it_fails: Cost {
-                lost_chunks: wire.if_lost.unwrap_or_default().chunks,
-                lost_bytes: wire.if_lost.unwrap_or_default().bytes,
-                endangered_chunks: wire.if_endangered.unwrap_or_default().chunks,
-                endangered_bytes: wire.if_endangered.unwrap_or_default().bytes,
+            rescan_pending: wire.rescan_pending,
+            disks: wire.disks.into_iter().map(DiskStatus::from).collect(),
+            failure_impact: FailureImpact {
+                lost_chunks: wire.lost_on_failure.unwrap_or_default().chunks,
+                lost_bytes: wire.lost_on_failure.unwrap_or_default().bytes,
+                endangered_chunks: wire.endangered_on_failure.unwrap_or_default().chunks,
+                endangered_bytes: wire.endangered_on_failure.unwrap_or_default().bytes,
             },
         }
     }
 
-    /// Describes what the loss of this node would cost; empty if the node does not serve.
+    /// Describes the impact of this node's failure; empty if the node is not serving.
     #[must_use]
-    pub(crate) fn cost(&self) -> String {
-        if self.serves() {
-            self.if_it_fails.words()
+    pub(crate) fn describe_failure_impact(&self) -> String {
+        if self.is_serving() {
+            self.failure_impact.describe()
         } else {
             String::new()
         }
     }
 
-    /// Whether the copies on this node count as live.
-    pub(super) fn serves(&self) -> bool {
+    /// Whether the replicas on this node count as live.
+    pub(super) fn is_serving(&self) -> bool {
         matches!(
             self.state.as_str(),
             "alive" | "suspect" | "draining" | "maintenance"
         )
     }
 
-    /// Whether it takes new chunks and has little space left for them. `spare` per mille of what it holds are deleted when
-    /// the space is needed.
+    /// Whether the node accepts new chunks and is nearly full. `spare` is the per mille of its used
+    /// space that can be reclaimed on demand.
     pub(super) fn is_nearly_full(&self, spare: u64) -> bool {
         let needed = u128::from(self.used_bytes) * u128::from(1000 - spare.min(1000)) / 1000;
         let is_over = needed * 100 > u128::from(self.capacity_bytes) * u128::from(FULL_PERCENT);
-        is_over && self.serves() && self.admin == "in service"
+        is_over && self.is_serving() && self.admin == "in service"
     }
 
     /// Describes the admin state and its progress.
-    pub(super) fn decision(&self, repair: Repair) -> Option<String> {
+    pub(super) fn describe_admin_state(&self, repair: RepairProgress) -> Option<String> {
         match self.admin.as_str() {
             // No progress is possible until the node returns.
             "draining" | "drained" if self.state == "dead" => None,
             "draining" => {
                 let left = format!(
-                    "{} ({}) left to copy elsewhere",
-                    counted(self.rests_chunks, "chunk"),
-                    bytes(self.rests_bytes)
+                    "{} ({}) left to move",
+                    counted(self.drain_remaining_chunks, "chunk"),
+                    bytes(self.drain_remaining_bytes)
                 );
-                // Chunks of draining nodes are copied last, so the drain ends when the whole repair does.
-                // Chunks of removed files that are still open do not count there, so they have no estimate.
+                // Chunks on draining nodes are copied last, so the drain ends when the whole repair
+                // does. Chunks of unlinked-open files are not part of the repair totals and have no
+                // estimate.
                 let eta = repair
                     .eta_ms
-                    .filter(|_| self.rests_chunks > 0 && repair.lacking_copies > 0);
+                    .filter(|_| self.drain_remaining_chunks > 0 && repair.missing_replicas > 0);
                 let eta = match eta {
                     Some(ms) => format!(", done in {}", seconds(ms)),
-                    None if self.rests_chunks > 0
+                    None if self.drain_remaining_chunks > 0
                         && repair.active == 0
                         && repair.bytes_per_s == 0 =>
                     {
                         format!(
-                            "; nothing is being copied at the moment: `dfsctl node drain {} --dry-run` shows what is in the way",
+                            "; no repair is running, and `dfsctl node drain {} --dry-run` \
+                             shows why",
                             self.name
                         )
                     }
@@ -216,33 +218,33 @@ impl Node {
             )),
             "maintenance" => {
                 let silent = if self.state == "suspect" {
-                    format!(": silent for {}", seconds(self.silent_ms))
+                    format!(" and was last seen {} ago", seconds(self.last_seen_ms))
                 } else {
                     String::new()
                 };
                 Some(format!(
                     "{} is in maintenance until {} UTC{silent}",
                     self.name,
-                    utc(self.maintenance_until_ns)
+                    format_utc(self.maintenance_until_ns)
                 ))
             }
             _ => None,
         }
     }
 
-    /// Why the node is suspect or dead. `suspect_ms` is the silence after which a node is suspect.
+    /// Explains why the node is suspect or dead. `suspect_ms` is the suspect timeout.
     #[must_use]
-    pub(crate) fn silence(&self, suspect_ms: u64) -> String {
-        if self.state == "suspect" && self.silent_ms < suspect_ms {
-            // Its heartbeats arrive at the metadata.
+    pub(crate) fn describe_liveness(&self, suspect_ms: u64) -> String {
+        if self.state == "suspect" && self.last_seen_ms < suspect_ms {
+            // The leader still receives its heartbeats.
             return "it has just stopped, or other storage nodes cannot reach it".to_owned();
         }
-        format!("silent for {}", seconds(self.silent_ms))
+        format!("last seen {} ago", seconds(self.last_seen_ms))
     }
 
-    /// The state for a table. The admin state follows in brackets if it adds something.
+    /// The state as a table cell, followed by the admin state in parentheses if that differs.
     #[must_use]
-    pub(crate) fn state_words(&self) -> String {
+    pub(crate) fn state_label(&self) -> String {
         let state = if self.state == "alive" {
             self.state.clone()
         } else {
@@ -255,19 +257,18 @@ impl Node {
         }
     }
 
-    /// A phrase that tells since when the node is in its current state, or an empty string.
+    /// ` since TIME UTC` for the current state, or an empty string if the time is unknown.
     pub(super) fn since(&self) -> String {
         if self.since_ns == 0 {
             String::new()
         } else {
-            format!(" since {} UTC", utc(self.since_ns))
+            format!(" since {} UTC", format_utc(self.since_ns))
         }
     }
 }
 
 fn admin_name(admin: v1::AdminState) -> &'static str {
     match admin {
-        // A leader of an older version does not send the admin state.
         v1::AdminState::Unspecified | v1::AdminState::InService => "in service",
         v1::AdminState::Draining => "draining",
         v1::AdminState::Drained => "drained",

@@ -1,55 +1,56 @@
-//! Space that no file uses but that is not free yet, and why: `space_held` of `dfsctl status --json`.
+//! Space that no file uses but that is not free yet: `reclaimable` in `dfsctl status --json`.
 
 use dfs_proto::v1;
 use serde::Serialize;
 
-use crate::text::{bytes, counted};
+use crate::format::{bytes, counted};
 
 /// Smaller amounts are not shown, because the reports of the nodes are seconds older than the metadata.
-const UNLISTED_BYTES_MIN: u64 = 8 << 20;
+const UNCOMMITTED_BYTES_MIN: u64 = 8 << 20;
 
-/// Why space is still held.
+/// Reclaimable space, by cause.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct SpaceHeld {
+pub struct ReclaimableSpace {
     /// Chunks that only the trash references.
-    pub trash: Held,
+    pub trash: SpaceUsage,
     /// How long the trash keeps content, in milliseconds.
     pub trash_retention_ms: u64,
-    /// Versions that the current leader dropped from the trash early because space was short.
-    pub trash_given_up: u64,
-    /// Chunks in the trash with fewer live copies than wanted, including those without any.
-    pub trash_short_of_copies: u64,
-    /// Chunks of removed and replaced content that wait for the end of the grace time or for readers.
-    pub garbage: Held,
-    /// The part of the garbage that is past its grace time but still open in clients.
-    pub pinned: Pinned,
-    /// Copies that their nodes still have to delete.
-    pub doomed: Vec<Doomed>,
-    /// Copies that no file references. They are looked up again until their grace time ends.
-    pub unknown_copies: u64,
-    /// Bytes on storage nodes that belong to no file and to none of the figures above: uploads in progress, and data
-    /// left by writers that died.
-    pub unlisted_bytes: u64,
+    /// Versions that the current leader evicted from the trash early to free space.
+    pub trash_evicted: u64,
+    /// Under-replicated or missing chunks in the trash.
+    pub trash_under_replicated: u64,
+    /// Chunks of removed and replaced content that wait for the grace period to end or for readers
+    /// to close.
+    pub garbage: SpaceUsage,
+    /// Garbage that is past its grace period but still open in clients.
+    pub pinned: PinnedVersions,
+    /// Replicas that storage nodes have yet to delete.
+    pub pending_deletes: Vec<PendingDeletes>,
+    /// Replicas of orphan chunks. They are rechecked until their grace period ends.
+    pub orphan_replicas: u64,
+    /// Bytes on storage nodes that belong to no file and to none of the categories above: uploads
+    /// in progress, and data left by crashed writers.
+    pub uncommitted_bytes: u64,
 }
 
-/// Space held for one reason.
+/// Space usage of one category.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Held {
+pub struct SpaceUsage {
     /// Number of versions.
     pub versions: u64,
     /// Chunks that nothing else references.
     pub chunks: u64,
-    /// Bytes of these chunks, one copy counted.
+    /// Logical size of these chunks in bytes.
     pub bytes: u64,
-    /// Number of copies of these chunks.
-    pub copies: u64,
-    /// Bytes of all copies.
-    pub copy_bytes: u64,
+    /// Number of replicas of these chunks.
+    pub replicas: u64,
+    /// Size of all replicas in bytes.
+    pub replica_bytes: u64,
 }
 
 /// Versions kept because clients have them open.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Pinned {
+pub struct PinnedVersions {
     /// Number of versions.
     pub versions: u64,
     /// Bytes of these versions.
@@ -62,96 +63,96 @@ pub struct Pinned {
     pub client: String,
 }
 
-/// Doomed copies of one node.
+/// Pending deletes of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Doomed {
+pub struct PendingDeletes {
     /// Name of the node.
     pub node: String,
     /// State of the node. A dead node deletes nothing until it returns.
     pub state: String,
-    /// Number of copies.
-    pub copies: u64,
-    /// Bytes of these copies, as far as known.
+    /// Number of replicas.
+    pub replicas: u64,
+    /// Size of these replicas in bytes, where known.
     pub bytes: u64,
 }
 
-impl From<v1::HeldFigure> for Held {
-    fn from(wire: v1::HeldFigure) -> Self {
-        let v1::HeldFigure {
+impl From<v1::SpaceUsage> for SpaceUsage {
+    fn from(wire: v1::SpaceUsage) -> Self {
+        let v1::SpaceUsage {
             versions,
             chunks,
             bytes,
-            copies,
-            copy_bytes,
+            replicas: copies,
+            replica_bytes: copy_bytes,
         } = wire;
         Self {
             versions,
             chunks,
             bytes,
-            copies,
-            copy_bytes,
+            replicas: copies,
+            replica_bytes: copy_bytes,
         }
     }
 }
 
-impl From<v1::SpaceHeld> for SpaceHeld {
-    fn from(wire: v1::SpaceHeld) -> Self {
+impl From<v1::ReclaimableSpace> for ReclaimableSpace {
+    fn from(wire: v1::ReclaimableSpace) -> Self {
         let short = wire.trash_chunks.unwrap_or_default();
         let pinned = wire.pinned.unwrap_or_default();
-        let doomed = wire.doomed.into_iter().map(|on| Doomed {
+        let doomed = wire.pending_deletes.into_iter().map(|on| PendingDeletes {
             state: dfs_proto::convert::state(on.state)
                 .map_or_else(|_| "unknown".into(), |state| state.to_string()),
             node: on.node,
-            copies: on.copies,
+            replicas: on.replicas,
             bytes: on.bytes,
         });
         Self {
             trash: wire.trash.unwrap_or_default().into(),
             trash_retention_ms: wire.trash_retention_ms,
-            trash_given_up: wire.trash_given_up,
-            trash_short_of_copies: short.under_replicated + short.missing,
+            trash_evicted: wire.trash_evicted,
+            trash_under_replicated: short.under_replicated + short.missing,
             garbage: wire.garbage.unwrap_or_default().into(),
-            pinned: Pinned {
+            pinned: PinnedVersions {
                 versions: pinned.versions,
                 bytes: pinned.bytes,
                 oldest_ns: pinned.oldest_ns,
                 session: pinned.session_id,
                 client: pinned.client,
             },
-            doomed: doomed.collect(),
-            unknown_copies: wire.unknown_copies,
-            unlisted_bytes: wire.unlisted_bytes,
+            pending_deletes: doomed.collect(),
+            orphan_replicas: wire.orphan_replicas,
+            uncommitted_bytes: wire.untracked_bytes,
         }
     }
 }
 
-impl SpaceHeld {
-    /// Describes what writers have stored but not published; `None` if it is negligible.
-    pub(super) fn unlisted_words(&self) -> Option<String> {
-        (self.unlisted_bytes >= UNLISTED_BYTES_MIN).then(|| {
+impl ReclaimableSpace {
+    /// Describes data that writers have stored but not committed; `None` if it is negligible.
+    pub(super) fn describe_uncommitted(&self) -> Option<String> {
+        (self.uncommitted_bytes >= UNCOMMITTED_BYTES_MIN).then(|| {
             format!(
-                "{} on storage nodes that belong to no file: uploads in progress, and leftovers of dead writers, which are \
-                 deleted after a grace time",
-                bytes(self.unlisted_bytes)
+                "{} on storage nodes belongs to no file (uploads in progress, or data of \
+                 crashed writers that is deleted after the grace period)",
+                bytes(self.uncommitted_bytes)
             )
         })
     }
 
     /// Describes the content of the trash.
-    pub(super) fn trash_words(&self) -> String {
+    pub(super) fn describe_trash(&self) -> String {
         let mut words = format!(
             "{} in {}",
             bytes(self.trash.bytes),
             counted(self.trash.versions, "version")
         );
-        if self.trash_short_of_copies > 0 {
+        if self.trash_under_replicated > 0 {
             words += &format!(
-                ", {} short of copies",
-                counted(self.trash_short_of_copies, "chunk")
+                ", {} under-replicated",
+                counted(self.trash_under_replicated, "chunk")
             );
         }
-        if self.trash_given_up > 0 {
-            words += &format!(", {} deleted early to free space", self.trash_given_up);
+        if self.trash_evicted > 0 {
+            words += &format!(", {} evicted early to free space", self.trash_evicted);
         }
         words
     }

@@ -49,35 +49,35 @@ fn good() -> v1::ClusterStatusResponse {
 }
 
 #[test]
-fn everything_well() {
-    let status = Status::new(good());
+fn healthy_cluster_has_no_problems_or_warnings() {
+    let status = ClusterStatus::new(good());
     assert!(
-        status.healthy && status.problems.is_empty() && status.remarks.is_empty(),
+        status.healthy && status.problems.is_empty() && status.warnings.is_empty(),
         "{status:?}"
     );
     assert_eq!(
         status.summary(),
-        ["healthy: all 5 chunks have all their copies"]
+        ["healthy: 5 chunks are fully replicated"]
     );
     assert!(
         status
             .next_failure()
-            .starts_with("if any storage node fails: 0 chunks lost, 0 endangered; ")
+            .starts_with("any one storage node can fail without endangering data; ")
     );
 }
 
 #[test]
-fn a_repair_is_told_with_its_rate_and_the_time_left() {
-    let status = |eta_ms, no_room| {
+fn repair_shows_rate_and_eta() {
+    let status = |eta_ms, out_of_space| {
         let mut progress = v1::RepairProgress {
             eta_ms,
-            no_room,
+            out_of_space: out_of_space,
             ..Default::default()
         };
-        progress.lacking_copies = 5;
-        progress.lacking_bytes = 20 << 20;
+        progress.missing_replicas = 5;
+        progress.missing_bytes = 20 << 20;
         progress.bytes_per_s = f64::from(3 << 20);
-        Status::new(v1::ClusterStatusResponse {
+        ClusterStatus::new(v1::ClusterStatusResponse {
             repair: Some(progress),
             repair_active: 2,
             ..good()
@@ -86,62 +86,62 @@ fn a_repair_is_told_with_its_rate_and_the_time_left() {
     let json = serde_json::to_value(status(Some(7500), false)).expect("serializes");
     assert_eq!(json["repair"]["bytes_per_s"], 3 << 20);
     assert_eq!(json["repair"]["eta_ms"], 7500);
-    for (eta_ms, no_room, end) in [
+    for (eta_ms, out_of_space, end) in [
         (Some(7500), false, "done in 7.5 s"),
         (None, false, "no ETA yet"),
-        (None, true, "no node has room for some of them"),
+        (None, true, "no node has space for some of them"),
     ] {
         let line = (
             "repair",
-            format!("2 running, 5 copies (20.0 MiB) to make at 3.00 MiB/s, {end}"),
+            format!("2 running, 5 replicas (20.0 MiB) to create at 3.00 MiB/s, {end}"),
         );
-        let facts = status(eta_ms, no_room).facts();
-        assert!(facts.contains(&line), "{facts:?}");
+        let details = status(eta_ms, out_of_space).details();
+        assert!(details.contains(&line), "{details:?}");
     }
 }
 
 #[test]
-fn the_next_step_is_not_to_wait_while_nothing_gets_better_by_itself() {
+fn next_step_suggests_waiting_only_while_repair_progresses() {
     let mut wire = good();
     wire.repair = Some(v1::RepairProgress {
-        lacking_copies: 5,
+        missing_replicas: 5,
         ..Default::default()
     });
     assert!(
-        Status::new(wire.clone())
+        ClusterStatus::new(wire.clone())
             .next_step()
             .contains("`dfsctl repair queue`")
     );
     wire.repair_active = 2;
     assert!(
-        Status::new(wire.clone())
+        ClusterStatus::new(wire.clone())
             .next_step()
             .contains("`dfsctl wait healthy`")
     );
-    wire.no_room = "0 of 4 live storage nodes have room".into();
+    wire.out_of_space = "0 of 4 live storage nodes have free space".into();
     wire.nodes
         .iter_mut()
         .for_each(|node| (node.capacity_bytes, node.used_bytes) = (100, 99));
     assert!(
-        Status::new(wire.clone())
+        ClusterStatus::new(wire.clone())
             .next_step()
             .contains("add storage nodes, or delete files")
     );
     wire.nodes[0].used_bytes = 0;
     assert!(
-        Status::new(wire.clone())
+        ClusterStatus::new(wire.clone())
             .next_step()
             .contains("`dfsctl rebalance start`"),
         "one node was added"
     );
-    wire.no_room.clear();
+    wire.out_of_space.clear();
     wire.nodes[1..]
         .iter_mut()
         .for_each(|node| node.state = v1::NodeState::Dead.into());
     assert!(
-        Status::new(wire.clone())
+        ClusterStatus::new(wire.clone())
             .next_step()
-            .contains("bring back or add"),
+            .contains("restart or add"),
         "one node is too few for a write"
     );
     wire.chunks = Some(v1::ChunkCounts {
@@ -149,32 +149,32 @@ fn the_next_step_is_not_to_wait_while_nothing_gets_better_by_itself() {
         missing: 1,
         ..Default::default()
     });
-    assert!(Status::new(wire).next_step().contains("`dfsctl fsck`"));
+    assert!(ClusterStatus::new(wire).next_step().contains("`dfsctl fsck`"));
 }
 
 #[test]
-fn a_drain_that_copies_nothing_says_where_to_look() {
+fn stalled_drain_suggests_dry_run() {
     let mut wire = good();
     wire.nodes[0].admin = v1::AdminState::Draining.into();
-    wire.nodes[0].rests = Some(v1::ChunkClass {
+    wire.nodes[0].drain_remaining = Some(v1::ChunkTotals {
         chunks: 3,
         bytes: 30,
     });
-    let stuck = &Status::new(wire.clone()).remarks[0];
+    let stuck = &ClusterStatus::new(wire.clone()).warnings[0];
     assert!(
         stuck.contains("`dfsctl node drain storage-1 --dry-run`"),
         "{stuck}"
     );
     wire.repair_active = 1;
-    let moving = &Status::new(wire).remarks[0];
+    let moving = &ClusterStatus::new(wire).warnings[0];
     assert!(
-        moving.contains("left to copy elsewhere") && !moving.contains("--dry-run"),
+        moving.contains("left to move") && !moving.contains("--dry-run"),
         "{moving}"
     );
 }
 
 #[test]
-fn a_failed_disk_is_remarked_on_with_its_node() {
+fn failed_disk_is_a_warning() {
     let mut wire = good();
     let disk = |failed| v1::DiskReport {
         path: "/d".into(),
@@ -183,64 +183,64 @@ fn a_failed_disk_is_remarked_on_with_its_node() {
         ..Default::default()
     };
     wire.nodes[1].disks = vec![disk(false), disk(true)];
-    let status = Status::new(wire);
-    assert!(status.healthy, "its chunks are copied: that is what counts");
-    assert_eq!(status.remarks, ["storage-2: disk /d has failed: EIO"]);
+    let status = ClusterStatus::new(wire);
+    assert!(status.healthy, "health depends only on replication");
+    assert_eq!(status.warnings, ["storage-2: disk /d has failed: EIO"]);
 }
 
 #[test]
-fn losses_that_are_not_counted_yet_are_a_problem() {
+fn pending_rescan_is_unhealthy() {
     let mut wire = good();
-    wire.nodes[1].counts_losses = true;
-    let status = Status::new(wire.clone());
+    wire.nodes[1].rescan_pending = true;
+    let status = ClusterStatus::new(wire.clone());
     assert!(!status.healthy && status.problems.len() == 1, "{status:?}");
     assert!(
-        status.problems[0].starts_with("storage-2 has lost a disk"),
+        status.problems[0].starts_with("storage-2 has lost all or part of a disk"),
         "{status:?}"
     );
     wire.nodes[1].state = v1::NodeState::Dead.into();
     assert!(
-        Status::new(wire).healthy,
-        "the copies of a dead node do not count anyway"
+        ClusterStatus::new(wire).healthy,
+        "the replicas of a dead node are not live"
     );
 }
 
 #[test]
-fn badly_spread_copies_are_remarked_on_with_the_command_that_spreads_them() {
+fn misplaced_chunks_warning_suggests_rebalance() {
     let count = |chunks| {
-        Some(v1::SpreadCount {
+        Some(v1::MisplacedChunks {
             chunks,
             at_ns: 1_700_000_000_000_000_000,
         })
     };
-    let status = Status::new(v1::ClusterStatusResponse {
-        badly_spread: count(2),
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
+        misplaced: count(2),
         ..good()
     });
-    assert!(status.healthy, "no copy is missing");
-    let [remark] = &status.remarks[..] else {
+    assert!(status.healthy, "no replica is missing");
+    let [remark] = &status.warnings[..] else {
         panic!("{status:?}")
     };
     assert!(
-        remark.starts_with("the copies of 2 chunks are closer together than they need to be"),
+        remark.starts_with("the replicas of 2 chunks share a failure domain"),
         "{remark}"
     );
     assert!(
-        remark.contains("counted at 2023-11-14") && remark.contains("`dfsctl rebalance start`"),
+        remark.contains("as of 2023-11-14") && remark.contains("`dfsctl rebalance start`"),
         "{remark}"
     );
     assert!(
-        Status::new(v1::ClusterStatusResponse {
-            badly_spread: count(0),
+        ClusterStatus::new(v1::ClusterStatusResponse {
+            misplaced: count(0),
             ..good()
         })
-        .remarks
+        .warnings
         .is_empty()
     );
 }
 
 #[test]
-fn any_chunk_short_of_a_copy_is_unhealthy() {
+fn under_replicated_chunk_is_unhealthy() {
     for counts in [
         v1::ChunkCounts {
             total: 5,
@@ -261,7 +261,7 @@ fn any_chunk_short_of_a_copy_is_unhealthy() {
             ..Default::default()
         },
     ] {
-        let status = Status::new(v1::ClusterStatusResponse {
+        let status = ClusterStatus::new(v1::ClusterStatusResponse {
             chunks: Some(counts),
             ..good()
         });
@@ -270,8 +270,8 @@ fn any_chunk_short_of_a_copy_is_unhealthy() {
 }
 
 #[test]
-fn a_cluster_that_is_written_to_is_healthy() {
-    let wire = |under_replicated, arriving| {
+fn replicating_chunks_are_healthy() {
+    let wire = |under_replicated, replicating| {
         let counts = v1::ChunkCounts {
             total: 5,
             full: 5 - under_replicated,
@@ -280,60 +280,60 @@ fn a_cluster_that_is_written_to_is_healthy() {
         };
         v1::ClusterStatusResponse {
             chunks: Some(counts),
-            arriving,
+            replicating: replicating,
             ..good()
         }
     };
-    let status = Status::new(wire(2, 2));
+    let status = ClusterStatus::new(wire(2, 2));
     assert!(status.healthy, "{status:?}");
     assert_eq!(
         status.summary()[0],
-        "healthy: every chunk has all its copies, but for 2 new chunks whose last copies are on their way"
+        "healthy: 2 new chunks are still replicating, and all others are fully replicated"
     );
-    let status = Status::new(wire(3, 2));
+    let status = ClusterStatus::new(wire(3, 2));
     assert!(
-        !status.healthy && status.problems[0].starts_with("1 chunk under-replicated"),
+        !status.healthy && status.problems[0].starts_with("1 chunk is under-replicated"),
         "{status:?}"
     );
 }
 
 #[test]
-fn the_worst_next_failure_is_named() {
+fn worst_next_failure_is_reported() {
     let mut wire = good();
-    wire.nodes[0].if_endangered = Some(v1::ChunkClass {
+    wire.nodes[0].endangered_on_failure = Some(v1::ChunkTotals {
         chunks: 3,
         bytes: 300,
     });
-    wire.nodes[1].if_endangered = Some(v1::ChunkClass {
+    wire.nodes[1].endangered_on_failure = Some(v1::ChunkTotals {
         chunks: 120,
         bytes: 12_000,
     });
-    let words = Status::new(wire.clone()).next_failure();
+    let words = ClusterStatus::new(wire.clone()).next_failure();
     assert!(
         words.starts_with("if storage-2 fails: 0 chunks lost, 120 endangered; "),
         "{words}"
     );
-    wire.nodes[2].if_lost = Some(v1::ChunkClass {
+    wire.nodes[2].lost_on_failure = Some(v1::ChunkTotals {
         chunks: 1,
         bytes: 1024,
     });
-    let words = Status::new(wire.clone()).next_failure();
+    let words = ClusterStatus::new(wire.clone()).next_failure();
     assert!(
         words.starts_with("if storage-3 fails: 1 chunk LOST (1.00 KiB), 0 endangered; "),
         "{words}"
     );
     wire.nodes[2].state = v1::NodeState::Dead.into();
     assert!(
-        Status::new(wire)
+        ClusterStatus::new(wire)
             .next_failure()
             .starts_with("if storage-2 fails"),
-        "the dead do not fail again"
+        "dead nodes are ignored"
     );
 }
 
 #[test]
-fn copies_are_a_matrix() {
-    let class = |live, chunks| v1::CopyClass {
+fn replica_histogram_omits_empty_buckets() {
+    let class = |live, chunks| v1::ReplicaHistogramBucket {
         live,
         chunks,
         bytes: chunks << 20,
@@ -345,108 +345,110 @@ fn copies_are_a_matrix() {
         class(3, 7),
         class(4, 1),
     ];
-    let status = Status::new(v1::ClusterStatusResponse { copies, ..good() });
+    let status = ClusterStatus::new(v1::ClusterStatusResponse { replica_histogram: copies, ..good() });
     assert_eq!(
-        status.copies_words(),
-        "2 with 1 copy (2.00 MiB), 7 with 3 copies (7.00 MiB), 1 with more (1.00 MiB)"
+        status.describe_replicas(),
+        "2 chunks with 1 replica (2.00 MiB), 7 chunks with 3 replicas (7.00 MiB), 1 chunk \
+         with more than 3 replicas (1.00 MiB)"
     );
 }
 
 #[test]
-fn a_dead_node_is_a_remark_while_every_chunk_is_full() {
+fn dead_node_is_a_warning_when_fully_replicated() {
     let mut wire = good();
     wire.nodes[3] = node(4, v1::NodeState::Dead);
-    let status = Status::new(wire);
+    let status = ClusterStatus::new(wire);
     assert!(status.healthy);
-    assert_eq!(status.remarks.len(), 1, "{status:?}");
+    assert_eq!(status.warnings.len(), 1, "{status:?}");
 }
 
 #[test]
-fn a_suspect_node_with_chunks_leaves_the_data_in_doubt() {
+fn suspect_node_with_chunks_is_unhealthy() {
     let mut wire = good();
     wire.nodes[3] = node(4, v1::NodeState::Suspect);
-    assert!(!Status::new(wire.clone()).healthy);
+    assert!(!ClusterStatus::new(wire.clone()).healthy);
     wire.nodes[3].chunk_count = 0;
-    assert!(Status::new(wire).healthy);
+    assert!(ClusterStatus::new(wire).healthy);
 }
 
 #[test]
-fn maintenance_does_not_excuse_chunks_that_cannot_be_read() {
-    let status = Status::new(v1::ClusterStatusResponse {
+fn unreadable_chunks_are_unhealthy_during_maintenance() {
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
         unreadable: 2,
         ..good()
     });
     assert!(!status.healthy);
     assert_eq!(
         status.problems,
-        ["2 chunks unreadable: every live copy is on a silent node"]
+        ["2 chunks are unreadable (every live replica is on an unresponsive node)"]
     );
     assert!(
-        status.next_step().starts_with("bring back"),
+        status.next_step().starts_with("bring the unresponsive"),
         "{}",
         status.next_step()
     );
 }
 
 #[test]
-fn decisions_of_an_administrator_are_remarks_and_say_how_far_they_are() {
+fn admin_states_are_warnings_with_progress() {
     let mut wire = good();
     wire.nodes[0] = v1::NodeStatus {
         admin: v1::AdminState::Draining.into(),
-        rests: Some(v1::ChunkClass {
+        drain_remaining: Some(v1::ChunkTotals {
             chunks: 3,
             bytes: 3 << 20,
         }),
         ..node(1, v1::NodeState::Draining)
     };
     wire.nodes[1].admin = v1::AdminState::Drained.into();
-    // The silence of this node is expected, so its copies are not in doubt.
+    // A node in maintenance is expected to be unresponsive.
     wire.nodes[2] = v1::NodeStatus {
         admin: v1::AdminState::Maintenance.into(),
         maintenance_until_ns: 1_700_000_000_000_000_000,
-        silent_ms: 60_000,
+        last_seen_ms: 60_000,
         ..node(3, v1::NodeState::Suspect)
     };
-    let progress = |lacking_copies| {
+    let progress = |missing_replicas| {
         Some(v1::RepairProgress {
-            lacking_copies,
+            missing_replicas: missing_replicas,
             bytes_per_s: 1024.0,
             eta_ms: Some(3000),
             ..Default::default()
         })
     };
     wire.repair = progress(0);
-    let remarks = Status::new(wire.clone()).remarks.join("\n");
+    let remarks = ClusterStatus::new(wire.clone()).warnings.join("\n");
     assert!(
         remarks.contains("1.00 KiB/s\n"),
-        "no end is known for removed files that are open: {remarks}"
+        "unlinked-open files have no ETA: {remarks}"
     );
     wire.repair = progress(3);
-    let status = Status::new(wire);
+    let status = ClusterStatus::new(wire);
     assert!(status.healthy, "{status:?}");
-    let remarks = status.remarks.join("\n");
+    let remarks = status.warnings.join("\n");
     for words in [
-        "storage-1 is being drained: 3 chunks (3.00 MiB) left to copy elsewhere at 1.00 KiB/s, done in 3.0 s",
+        "storage-1 is being drained: 3 chunks (3.00 MiB) left to move at 1.00 KiB/s, done in \
+         3.0 s",
         "storage-2 is drained; to remove it from the cluster, run `dfsctl node remove storage-2`",
         "storage-3 is in maintenance until 2023-11-14",
-        "silent for 60 s",
+        "last seen 60 s ago",
     ] {
         assert!(remarks.contains(words), "{words}: {remarks}");
     }
-    assert_eq!(status.nodes[2].state_words(), "SUSPECT (maintenance)");
-    assert_eq!(status.nodes[0].state_words(), "DRAINING");
+    assert_eq!(status.nodes[2].state_label(), "SUSPECT (maintenance)");
+    assert_eq!(status.nodes[0].state_label(), "DRAINING");
 }
 
 #[test]
 fn metadata_is_healthy_with_a_leader_and_a_majority() {
     let mut wire = good();
     wire.members[2].reachable = false;
-    let status = Status::new(wire.clone());
-    assert!(status.healthy && status.remarks.len() == 1, "{status:?}");
+    let status = ClusterStatus::new(wire.clone());
+    assert!(status.healthy && status.warnings.len() == 1, "{status:?}");
     wire.members[1].reachable = false;
-    assert!(!Status::new(wire.clone()).healthy);
+    assert!(!ClusterStatus::new(wire.clone()).healthy);
     assert!(
-        !Status::new(v1::ClusterStatusResponse {
+        !ClusterStatus::new(v1::ClusterStatusResponse {
             leader: String::new(),
             ..good()
         })
@@ -455,39 +457,41 @@ fn metadata_is_healthy_with_a_leader_and_a_majority() {
 }
 
 #[test]
-fn nodes_that_are_nearly_full_are_remarked_on() {
+fn nearly_full_storage_node_is_a_warning() {
     let mut wire = good();
     for (node, used_bytes) in wire.nodes.iter_mut().zip([900, 901, 1000, 1000]) {
         node.used_bytes = used_bytes;
         node.capacity_bytes = 1000;
     }
     wire.nodes[3].admin = v1::AdminState::Drained.into();
-    let status = Status::new(wire);
-    assert!(status.healthy, "every chunk has its copies");
+    let status = ClusterStatus::new(wire);
+    assert!(status.healthy, "every chunk is fully replicated");
     assert_eq!(
-        status.remarks[0],
-        "over 90 % full: storage-2, storage-3; add storage nodes or delete files"
+        status.warnings[0],
+        "storage is more than 90 % full on storage-2, storage-3; add storage nodes or delete \
+         files"
     );
 }
 
 #[test]
-fn a_metadata_node_whose_disk_is_nearly_full_is_remarked_on() {
+fn nearly_full_metadata_disk_is_a_warning() {
     let answer = |raft_id, disk_free_bytes, disk_bytes| v1::MetaStatusResponse {
         raft_id,
         disk_free_bytes,
         disk_bytes,
         ..Default::default()
     };
-    let mut status = Status::new(good());
-    status.note_disks(&[
+    let mut status = ClusterStatus::new(good());
+    status.record_disk_usage(&[
         answer(1, 10 << 30, 100 << 30),
         answer(2, 9 << 30, 100 << 30),
         answer(3, 0, 0),
     ]);
     assert_eq!(
-        status.remarks,
+        status.warnings,
         [
-            "metadata node meta-2 has 9.00 GiB of 100 GiB left on its disk, and stops when there is none"
+            "metadata node meta-2 has 9.00 GiB of 100 GiB free on its disk and will stop when \
+             the disk is full"
         ]
     );
     let free: Vec<_> = status
@@ -500,31 +504,31 @@ fn a_metadata_node_whose_disk_is_nearly_full_is_remarked_on() {
 }
 
 #[test]
-fn a_repair_without_room_has_no_end() {
+fn out_of_space_repair_has_no_eta() {
     let progress = v1::RepairProgress {
-        lacking_copies: 15,
-        no_room: true,
+        missing_replicas: 15,
+        out_of_space: true,
         ..Default::default()
     };
-    let status = Status::new(v1::ClusterStatusResponse {
+    let status = ClusterStatus::new(v1::ClusterStatusResponse {
         repair: Some(progress),
         ..good()
     });
     assert!(
         status
             .repair
-            .words()
-            .ends_with("no node has room for some of them"),
+            .describe()
+            .ends_with("no node has space for some of them"),
         "{}",
-        status.repair.words()
+        status.repair.describe()
     );
 }
 
 #[test]
-fn too_few_live_nodes_are_named() {
+fn too_few_live_nodes_are_reported() {
     let mut wire = good();
     wire.nodes.truncate(1);
-    let status = Status::new(wire);
+    let status = ClusterStatus::new(wire);
     assert!(
         !status.healthy && status.problems[0].starts_with("writes fail: 1 storage node"),
         "{:?}",
@@ -532,12 +536,12 @@ fn too_few_live_nodes_are_named() {
     );
     let mut wire = good();
     wire.nodes.truncate(2);
-    assert!(Status::new(wire).remarks[0].contains("cannot have 3 copies"));
+    assert!(ClusterStatus::new(wire).warnings[0].contains("cannot have 3 replicas"));
 }
 
 #[test]
-fn the_document_has_the_promised_fields() {
-    let json = serde_json::to_value(Status::new(good())).expect("serializes");
+fn json_has_documented_fields() {
+    let json = serde_json::to_value(ClusterStatus::new(good())).expect("serializes");
     assert_eq!(json["healthy"], true);
     assert_eq!(json["meta"]["leader"], "meta-1");
     for field in ["name", "address", "role", "lag", "reachable"] {
@@ -551,7 +555,7 @@ fn the_document_has_the_promised_fields() {
         "capacity_bytes",
         "address",
         "chunk_count",
-        "silent_ms",
+        "last_seen_ms",
     ] {
         assert!(!json["nodes"][0][field].is_null(), "{field}");
     }
@@ -562,12 +566,12 @@ fn the_document_has_the_promised_fields() {
 }
 
 #[test]
-fn without_a_leader_nothing_is_claimed_about_chunks() {
-    let asked = Member {
+fn chunk_counts_are_null_without_leader() {
+    let asked = MetaNodeStatus {
         reachable: false,
-        ..Member::new(member(1, false, false))
+        ..MetaNodeStatus::new(member(1, false, false))
     };
-    let json = serde_json::to_value(Status::without_leader(vec![asked])).expect("serializes");
+    let json = serde_json::to_value(ClusterStatus::without_leader(vec![asked])).expect("serializes");
     assert_eq!(json["healthy"], false);
     assert!(json["meta"]["leader"].is_null() && json["chunks"].is_null());
     assert_eq!(json["problems"].as_array().map(Vec::len), Some(1));

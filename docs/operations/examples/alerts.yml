@@ -70,7 +70,7 @@ groups:
         annotations:
           summary: "{{ $labels.disk }} of {{ $labels.instance }} is out of service"
       - alert: DfsBadCopies
-        expr: dfs_disk_scrub_bad_copies > 0
+        expr: dfs_disk_scrub_corrupt_replicas > 0
         labels:
           severity: ticket
         annotations:

@@ -1,4 +1,4 @@
-//! The processes of a run: how each is started, and why it ended.
+//! The simulated processes: how each is started, and why it exited.
 
 use std::{
     ffi::OsString,
@@ -10,31 +10,31 @@ use std::{
 
 use dfs_common::units::ByteSize;
 use dfs_meta::{control, raft};
-use dfs_proto::machine::{Connecting, Links, Machine};
+use dfs_proto::sim_hooks::{SimConnecting, SimIncoming, SimHooks};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     net,
     run::Defect,
-    workload::{self, Shared},
+    workload::{self, WorkloadState},
     world::{NodeIndex, World},
 };
 
-/// Size of the log files of metadata nodes. Smaller than users may configure, so that even a short run begins and
-/// removes several.
+/// WAL segment size of metadata nodes. Below the configurable minimum, so that even a short run
+/// creates and deletes several segments.
 const LOG_FILE_SIZE: ByteSize = ByteSize(8 << 10);
 
 /// Forwards all requests to the world that controls the calling thread.
 #[derive(Debug)]
-pub(crate) struct Simulated;
+pub(crate) struct SimulatedMachine;
 
-impl Machine for Simulated {
-    fn connect(&self, address: &str) -> Connecting {
+impl SimHooks for SimulatedMachine {
+    fn connect(&self, address: &str) -> SimConnecting {
         net::connect(address)
     }
 
-    fn listen(&self, address: SocketAddr) -> std::io::Result<Links> {
+    fn listen(&self, address: SocketAddr) -> std::io::Result<SimIncoming> {
         net::listen(address)
     }
 
@@ -53,10 +53,10 @@ pub(crate) enum Role {
 
 /// State of a process that the run can inspect.
 #[derive(Default)]
-pub(crate) struct Window {
-    pub(crate) raft: Option<raft::Handle>,
-    /// Why the process ended by itself.
-    pub(crate) ended: Option<String>,
+pub(crate) struct ProcessProbe {
+    pub(crate) raft: Option<raft::RaftHandle>,
+    /// Why the process exited on its own.
+    pub(crate) exit_reason: Option<String>,
 }
 
 /// A process and its machine.
@@ -66,20 +66,20 @@ pub(crate) struct Process {
     pub(crate) name: String,
     number: u32,
     pub(crate) starts: u64,
-    window: Arc<Mutex<Window>>,
+    probe: Arc<Mutex<ProcessProbe>>,
 }
 
 impl Process {
-    pub(crate) fn window(&self) -> MutexGuard<'_, Window> {
-        self.window.lock()
+    pub(crate) fn probe(&self) -> MutexGuard<'_, ProcessProbe> {
+        self.probe.lock()
     }
 }
 
 /// All processes of a run.
-pub(crate) struct Cluster {
+pub(crate) struct SimCluster {
     pub(crate) processes: Vec<Process>,
     root: PathBuf,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<WorkloadState>,
     seed: u64,
     defect: Option<Defect>,
     metas: u32,
@@ -94,7 +94,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
 
-impl Cluster {
+impl SimCluster {
     pub(crate) fn new(
         world: &World,
         seed: u64,
@@ -126,7 +126,7 @@ impl Cluster {
                     name,
                     number,
                     starts: 0,
-                    window: Arc::default(),
+                    probe: Arc::default(),
                 });
             }
         }
@@ -151,7 +151,7 @@ impl Cluster {
         self.root.join(&self.processes[at].name)
     }
 
-    pub(crate) fn of(&self, role: Role) -> Vec<usize> {
+    pub(crate) fn with_role(&self, role: Role) -> Vec<usize> {
         (0..self.processes.len())
             .filter(|at| self.processes[*at].role == role)
             .collect()
@@ -171,18 +171,18 @@ impl Cluster {
         };
         let process = &mut self.processes[at];
         process.starts += 1;
-        process.window = Arc::default();
-        let window = process.window.clone();
+        process.probe = Arc::default();
+        let probe = process.probe.clone();
         let name = process.name.clone();
-        world.note(&format!("{name} starts"));
+        world.trace_line(&format!("{name} starts"));
         match process.role {
             Role::Meta => {
                 let args = meta_args(&name, process.number, &meta, &disk, quorum, seed);
-                world.boot(process.node, meta_process(args, self.defect, window));
+                world.boot(process.node, meta_process(args, self.defect, probe));
             }
             Role::Storage => {
                 let args = storage_args(&name, process.number, &meta, &disk, seed);
-                world.boot(process.node, storage_process(args, window));
+                world.boot(process.node, storage_process(args, probe));
             }
             Role::Client => {
                 let seed = seed ^ (u64::from(process.number) << 32) ^ (process.starts << 40);
@@ -195,10 +195,10 @@ impl Cluster {
     }
 
     /// The metadata node that is the leader, if any.
-    pub(crate) fn leading(&self) -> Option<usize> {
-        self.of(Role::Meta).into_iter().find(|at| {
-            let window = self.processes[*at].window();
-            window
+    pub(crate) fn leader_index(&self) -> Option<usize> {
+        self.with_role(Role::Meta).into_iter().find(|at| {
+            let probe = self.processes[*at].probe();
+            probe
                 .raft
                 .as_ref()
                 .is_some_and(|raft| raft.leadership().borrow().is_leader)
@@ -206,13 +206,13 @@ impl Cluster {
     }
 
     /// Handle of the leader.
-    pub(crate) fn leader(&self) -> Option<raft::Handle> {
-        self.processes[self.leading()?].window().raft.clone()
+    pub(crate) fn leader(&self) -> Option<raft::RaftHandle> {
+        self.processes[self.leader_index()?].probe().raft.clone()
     }
 }
 
-/// Whether the metadata nodes have the default times for heartbeats and elections, for which the time of an election is
-/// promised. With other seeds, both are half as frequent, so that more happens between them.
+/// Whether the metadata nodes use the default Raft timeouts, to which the failover guarantee
+/// applies. Other seeds double the timeouts, so that more happens between heartbeats.
 pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
 }
@@ -326,7 +326,7 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
 }
 
 /// Scales the tunables of the control loops to the shorter times of the simulation.
-fn tunables(settings: control::Settings, defect: Option<Defect>) -> control::Settings {
+fn tunables(settings: control::LeaderSettings, defect: Option<Defect>) -> control::LeaderSettings {
     let seconds = Duration::from_secs;
     let never_with = |cause: Defect, time: u64| {
         seconds(if defect == Some(cause) {
@@ -335,14 +335,14 @@ fn tunables(settings: control::Settings, defect: Option<Defect>) -> control::Set
             time
         })
     };
-    control::Settings {
-        unknown_grace: never_with(Defect::OrphansKept, 26),
-        inventory_interval: seconds(30),
-        inventory_delay: seconds(5),
+    control::LeaderSettings {
+        orphan_grace: never_with(Defect::OrphansKept, 26),
+        full_report_interval: seconds(30),
+        full_report_delay: seconds(5),
         placement_valid: seconds(3),
         repair: control::RepairSettings {
             lease: never_with(Defect::JobsNotLeased, 6),
-            fresh: seconds(1),
+            grace: seconds(1),
             backoff: seconds(1),
             backoff_max: seconds(8),
             ..settings.repair
@@ -351,40 +351,40 @@ fn tunables(settings: control::Settings, defect: Option<Defect>) -> control::Set
     }
 }
 
-fn ended(window: &Mutex<Window>, name: &str, why: String) {
+fn record_exit(probe: &Mutex<ProcessProbe>, name: &str, why: String) {
     World::with(|world| {
-        let line = format!("{name} ends: {}", world.disks().named(&why));
-        world.note(&line);
+        let line = format!("{name} exits: {}", world.disks().strip_root(&why));
+        world.trace_line(&line);
     });
-    let mut window = window.lock();
-    window.raft = None;
-    window.ended = Some(why);
+    let mut probe = probe.lock();
+    probe.raft = None;
+    probe.exit_reason = Some(why);
 }
 
-async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, window: Arc<Mutex<Window>>) {
+async fn meta_process(args: Vec<OsString>, defect: Option<Defect>, probe: Arc<Mutex<ProcessProbe>>) {
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     let started =
         dfs_meta::server::Server::start_with(&config, tunables(config.control(), defect)).await;
     match started {
         Ok(mut server) => {
-            window.lock().raft = Some(server.raft());
+            probe.lock().raft = Some(server.raft());
             let why = server.failed().await.to_string();
             server.stop().await;
-            ended(&window, &config.name, why);
+            record_exit(&probe, &config.name, why);
         }
-        Err(error) => ended(&window, &config.name, format!("cannot start: {error}")),
+        Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
     }
 }
 
-async fn storage_process(args: Vec<OsString>, window: Arc<Mutex<Window>>) {
+async fn storage_process(args: Vec<OsString>, probe: Arc<Mutex<ProcessProbe>>) {
     let config = dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
-    match dfs_storage::server::Server::start(&config).await {
+    match dfs_storage::server::StorageServer::start(&config).await {
         Ok(mut server) => {
             let why = server.failed().await.to_string();
             server.stop().await;
-            ended(&window, &config.name, why);
+            record_exit(&probe, &config.name, why);
         }
-        Err(error) => ended(&window, &config.name, format!("cannot start: {error}")),
+        Err(error) => record_exit(&probe, &config.name, format!("cannot start: {error}")),
     }
 }

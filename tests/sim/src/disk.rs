@@ -1,8 +1,8 @@
-//! Decides which of a node's file changes survive a crash of its machine.
+//! Decides which of a node's file changes survive a power failure.
 //!
-//! The files are real, on a file system in memory. Only the way back to the durable state is recorded: for each file
-//! the data that was overwritten or truncated since the last sync, and for each directory the changes of its entries
-//! since the last sync. A crash undoes the latest changes of directory entries from a random point on. For each file it
+//! The files are real, on tmpfs. Only undo information is recorded: for each file the data that was
+//! overwritten or truncated since the last sync, and for each directory the entry changes since the
+//! last sync. A power failure undoes the directory changes from a random point on. For each file it
 //! undoes all, none, or a part of the unsynced changes.
 
 use std::{
@@ -33,7 +33,7 @@ impl FileState {
 }
 
 #[derive(Debug)]
-enum Change {
+enum DirChange {
     Created(PathBuf),
     MadeDir(PathBuf),
     Renamed {
@@ -47,9 +47,9 @@ enum Change {
     },
 }
 
-impl Change {
-    /// The directory that must be synced to make the change durable. For a renamed file this is the directory with the
-    /// new name, because that name is what was promised.
+impl DirChange {
+    /// The directory that must be synced to make the change durable. For a rename this is the
+    /// target directory.
     fn dir(&self) -> Option<&Path> {
         match self {
             Self::Created(path) | Self::MadeDir(path) | Self::Removed { path, .. } => path.parent(),
@@ -64,8 +64,8 @@ impl Change {
 
 /// A change that no sync has made durable yet.
 #[derive(Debug)]
-struct Unsynced {
-    change: Change,
+struct UnsyncedChange {
+    change: DirChange,
     /// Whether the process that made the change is gone.
     inherited: bool,
 }
@@ -74,25 +74,25 @@ struct Unsynced {
 #[derive(Debug)]
 pub(crate) struct Disks {
     root: PathBuf,
-    grave: PathBuf,
-    graves: u64,
+    removed_dir: PathBuf,
+    removed_count: u64,
     fds: BTreeMap<RawFd, PathBuf>,
     files: BTreeMap<PathBuf, FileState>,
-    changes: Vec<Unsynced>,
+    changes: Vec<UnsyncedChange>,
     /// Injected defect: syncing a directory does not cover the changes of earlier processes.
     pub(crate) forgets_inherited: bool,
 }
 
 impl Disks {
     pub(crate) fn new(root: PathBuf) -> Self {
-        let grave = root.join(".removed");
+        let removed_dir = root.join(".removed");
         let fds = BTreeMap::new();
         let files = BTreeMap::new();
         let changes = Vec::new();
         Self {
             root,
-            grave,
-            graves: 0,
+            removed_dir,
+            removed_count: 0,
             fds,
             files,
             changes,
@@ -100,15 +100,15 @@ impl Disks {
         }
     }
 
-    fn changed(&mut self, change: Change) {
-        self.changes.push(Unsynced {
+    fn changed(&mut self, change: DirChange) {
+        self.changes.push(UnsyncedChange {
             change,
             inherited: false,
         });
     }
 
     /// Marks the unsynced changes of node `name` as made by an earlier process.
-    pub(crate) fn outlive(&mut self, name: &str) {
+    pub(crate) fn mark_inherited(&mut self, name: &str) {
         let disk = self.root.join(name);
         self.changes
             .iter_mut()
@@ -117,7 +117,7 @@ impl Disks {
     }
 
     /// Removes the directory of all disks from a message, because it differs from run to run.
-    pub(crate) fn named(&self, message: &str) -> String {
+    pub(crate) fn strip_root(&self, message: &str) -> String {
         message.replace(&format!("{}/", self.root.display()), "")
     }
 
@@ -132,7 +132,7 @@ impl Disks {
     pub(crate) fn opened(&mut self, fd: RawFd, path: &Path, is_new: bool) {
         self.fds.insert(fd, path.to_owned());
         if is_new {
-            self.changed(Change::Created(path.to_owned()));
+            self.changed(DirChange::Created(path.to_owned()));
             self.files.insert(
                 path.to_owned(),
                 FileState {
@@ -195,7 +195,7 @@ impl Disks {
     fn sync_dir(&mut self, dir: &Path) {
         // If the directory itself is not durable yet, its entries may still disappear with it. The crash decides this.
         let forgets = self.forgets_inherited;
-        self.keep(|entry| {
+        self.sync_except(|entry| {
             let is_here = entry
                 .change
                 .dir()
@@ -210,16 +210,16 @@ impl Disks {
             return;
         };
         self.files.retain(|path, _| !path.starts_with(&disk));
-        self.keep(|entry| !entry.change.is_on(&disk));
+        self.sync_except(|entry| !entry.change.is_on(&disk));
     }
 
     /// Keeps the selected changes as unsynced and makes all others durable.
-    fn keep(&mut self, is_kept: impl Fn(&Unsynced) -> bool) {
+    fn sync_except(&mut self, is_kept: impl Fn(&UnsyncedChange) -> bool) {
         let (kept, durable) = std::mem::take(&mut self.changes)
             .into_iter()
             .partition(is_kept);
         self.changes = kept;
-        durable.iter().for_each(|entry| bury(&entry.change));
+        durable.iter().for_each(|entry| discard_undo(&entry.change));
     }
 
     /// The directory of the node that `path` belongs to.
@@ -228,9 +228,9 @@ impl Disks {
         below.components().next().map(|node| self.root.join(node))
     }
 
-    fn move_to_grave(&mut self, path: &Path) -> Result<PathBuf, Errno> {
-        self.graves += 1;
-        let kept = self.grave.join(self.graves.to_string());
+    fn move_to_removed(&mut self, path: &Path) -> Result<PathBuf, Errno> {
+        self.removed_count += 1;
+        let kept = self.removed_dir.join(self.removed_count.to_string());
         fs::rename(path, &kept).map_err(errno)?;
         if let Some(state) = self.files.remove(path) {
             self.files.insert(kept.clone(), state);
@@ -246,7 +246,7 @@ impl Disks {
             return Err(libc::ENOENT);
         }
         let replaced = if to.is_file() {
-            Some(self.move_to_grave(to)?)
+            Some(self.move_to_removed(to)?)
         } else {
             None
         };
@@ -257,7 +257,7 @@ impl Disks {
         for held in self.fds.values_mut().filter(|held| *held == from) {
             *held = to.to_owned();
         }
-        self.changed(Change::Renamed {
+        self.changed(DirChange::Renamed {
             from: from.to_owned(),
             to: to.to_owned(),
             replaced,
@@ -272,16 +272,16 @@ impl Disks {
         if !path.exists() {
             return Err(libc::ENOENT);
         }
-        let kept = self.move_to_grave(path)?;
-        self.changed(Change::Removed {
+        let kept = self.move_to_removed(path)?;
+        self.changed(DirChange::Removed {
             path: path.to_owned(),
             kept,
         });
         Ok(())
     }
 
-    pub(crate) fn made(&mut self, path: &Path) {
-        self.changed(Change::MadeDir(path.to_owned()));
+    pub(crate) fn dir_created(&mut self, path: &Path) {
+        self.changed(DirChange::MadeDir(path.to_owned()));
     }
 
     /// Simulates a power failure of the node in `disk`. Returns a description of what was lost.
@@ -298,9 +298,9 @@ impl Disks {
             rng.below(mine.len() as u64 + 1) as usize
         };
         let undone = mine.len() - keep;
-        for (at, Unsynced { change, .. }) in mine.into_iter().enumerate().rev() {
+        for (at, UnsyncedChange { change, .. }) in mine.into_iter().enumerate().rev() {
             if at < keep {
-                bury(&change)
+                discard_undo(&change)
             } else {
                 self.undo(change)
             }
@@ -317,21 +317,21 @@ impl Disks {
                 continue;
             };
             torn += 1;
-            lose(&path, state, rng);
+            undo_unsynced(&path, state, rng);
         }
-        format!("{undone} changes of directories undone, {torn} files not synced")
+        format!("{undone} directory changes undone, {torn} files not synced")
     }
 
-    fn undo(&mut self, change: Change) {
+    fn undo(&mut self, change: DirChange) {
         match change {
-            Change::Created(path) => {
+            DirChange::Created(path) => {
                 self.files.remove(&path);
                 let _ = fs::remove_file(path);
             }
-            Change::MadeDir(path) => {
+            DirChange::MadeDir(path) => {
                 let _ = fs::remove_dir_all(path);
             }
-            Change::Renamed { from, to, replaced } => {
+            DirChange::Renamed { from, to, replaced } => {
                 let _ = fs::rename(&to, &from);
                 if let Some(state) = self.files.remove(&to) {
                     self.files.insert(from, state);
@@ -340,7 +340,7 @@ impl Disks {
                     self.restore(&kept, to);
                 }
             }
-            Change::Removed { path, kept } => self.restore(&kept, path),
+            DirChange::Removed { path, kept } => self.restore(&kept, path),
         }
     }
 
@@ -361,21 +361,21 @@ impl Disks {
     }
 }
 
-fn bury(change: &Change) {
+fn discard_undo(change: &DirChange) {
     let kept = match change {
-        Change::Renamed {
+        DirChange::Renamed {
             replaced: Some(kept),
             ..
         }
-        | Change::Removed { kept, .. } => kept,
-        Change::Renamed { .. } | Change::Created(_) | Change::MadeDir(_) => return,
+        | DirChange::Removed { kept, .. } => kept,
+        DirChange::Renamed { .. } | DirChange::Created(_) | DirChange::MadeDir(_) => return,
     };
     let _bypass = Bypass::new();
     let _ = fs::remove_file(kept);
 }
 
 /// Undoes all, a part, or none of the unsynced changes of a file.
-fn lose(path: &Path, state: FileState, rng: &mut Rng) {
+fn undo_unsynced(path: &Path, state: FileState, rng: &mut Rng) {
     let Ok(file) = OpenOptions::new().read(true).write(true).open(path) else {
         return;
     };

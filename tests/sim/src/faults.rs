@@ -1,20 +1,21 @@
 //! Decides which faults occur, and when.
 //!
-//! Any number of nodes may fail at a time. Only faults that destroy data are limited: in each run, they hit one storage
-//! node and one metadata node, because the cluster only promises to survive the loss of one copy until it is replaced.
+//! Any number of nodes may fail at a time. Only faults that destroy data are limited: in each run
+//! they hit one storage node and one metadata node, because the cluster tolerates the loss of only
+//! one replica until that replica is replaced.
 
 use std::{fs, os::unix::fs::FileExt as _, path::PathBuf};
 
 use dfs_tests::rng::Rng;
 
 use crate::{
-    cluster::{Cluster, Role},
-    world::{Bypass, Death, DiskFault, MS, Ns, SECOND, World},
+    cluster::{SimCluster, Role},
+    world::{Bypass, ScheduledCrash, DiskFault, MS, Ns, SECOND, World},
 };
 
 /// An action that ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remedy {
+enum Recovery {
     Start(usize),
     Heal(usize),
     Disk(usize),
@@ -23,9 +24,9 @@ enum Remedy {
 }
 
 /// The faults of a run.
-pub(crate) struct Faults {
+pub(crate) struct FaultInjector {
     rng: Rng,
-    remedies: Vec<(Ns, Remedy)>,
+    recoveries: Vec<(Ns, Recovery)>,
     /// The storage node and the metadata node whose data may be destroyed.
     victims: [Option<usize>; 2],
     /// Inject only faults that can undo changes of file names, and only on metadata nodes.
@@ -33,17 +34,17 @@ pub(crate) struct Faults {
     pub(crate) log: Vec<String>,
 }
 
-impl Faults {
-    pub(crate) fn new(seed: u64, cluster: &Cluster) -> Self {
+impl FaultInjector {
+    pub(crate) fn new(seed: u64, cluster: &SimCluster) -> Self {
         let mut rng = Rng::new(seed, 20);
         let victims = [Role::Storage, Role::Meta].map(|role| {
-            let nodes = cluster.of(role);
+            let nodes = cluster.with_role(role);
             // A group that is too small could not restore the data of the node.
             (nodes.len() > 2 && rng.once_in(2)).then(|| *rng.pick(&nodes))
         });
         Self {
             rng,
-            remedies: Vec::new(),
+            recoveries: Vec::new(),
             victims,
             names_only: false,
             log: Vec::new(),
@@ -55,44 +56,45 @@ impl Faults {
         self.rng.range(50 * MS, 1500 * MS)
     }
 
-    fn note(&mut self, world: &World, line: String) {
-        world.note(&line);
+    fn record(&mut self, world: &World, line: String) {
+        world.trace_line(&line);
         self.log.push(format!(
             "{:>9.3} {line}",
             world.now() as f64 / SECOND as f64
         ));
     }
 
-    fn later(&mut self, world: &World, from: Ns, to: Ns, remedy: Remedy) {
+    fn schedule_recovery(&mut self, world: &World, from: Ns, to: Ns, recovery: Recovery) {
         let at = world.now() + self.rng.range(from, to);
-        self.remedies.push((at, remedy));
+        self.recoveries.push((at, recovery));
     }
 
-    /// Ends the faults that are due, or all of them if `all` is set. Also restarts processes that ended by themselves.
-    pub(crate) fn remedy(&mut self, world: &World, cluster: &mut Cluster, all: bool) {
+    /// Ends the faults that are due, or all of them if `all` is set. Also restarts processes that
+    /// exited on their own.
+    pub(crate) fn recover(&mut self, world: &World, cluster: &mut SimCluster, all: bool) {
         for at in 0..cluster.processes.len() {
-            self.bury(world, cluster, at, all);
+            self.handle_scheduled_crash(world, cluster, at, all);
         }
         let now = world.now();
-        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.remedies)
+        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.recoveries)
             .into_iter()
             .partition(|(at, _)| all || *at <= now);
-        self.remedies = rest;
-        for (_, remedy) in due {
-            match remedy {
-                Remedy::Start(at) => {
+        self.recoveries = rest;
+        for (_, recovery) in due {
+            match recovery {
+                Recovery::Start(at) => {
                     if !world.is_up(cluster.processes[at].node) {
                         cluster.start(world, at);
                     }
                 }
-                Remedy::Heal(at) => world.net().heal_node(world, cluster.processes[at].node),
-                Remedy::Disk(at) => {
+                Recovery::Heal(at) => world.net().heal_node(world, cluster.processes[at].node),
+                Recovery::Disk(at) => {
                     let mut machine = world.machine(cluster.processes[at].node);
                     machine.disk_fault = DiskFault::None;
                     machine.disk_ns = MS / 2;
                 }
-                Remedy::Replace(_) if all => {}
-                Remedy::Replace(at) => {
+                Recovery::Replace(_) if all => {}
+                Recovery::Replace(at) => {
                     self.replace_disk(world, cluster, at);
                     world.net().heal_node(world, cluster.processes[at].node);
                 }
@@ -102,7 +104,7 @@ impl Faults {
             world.net().heal(world);
         }
         for at in 0..cluster.processes.len() {
-            if cluster.processes[at].window().ended.is_some()
+            if cluster.processes[at].probe().exit_reason.is_some()
                 && world.is_up(cluster.processes[at].node)
             {
                 self.supervise(world, cluster, at);
@@ -110,36 +112,36 @@ impl Faults {
         }
     }
 
-    /// Restarts a process that ended by itself, as an init system would.
-    fn supervise(&mut self, world: &World, cluster: &mut Cluster, at: usize) {
+    /// Restarts a process that exited on its own, as an init system would.
+    fn supervise(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
         world.kill(cluster.processes[at].node, false);
-        cluster.processes[at].window().ended = None;
-        self.later(world, 500 * MS, 1500 * MS, Remedy::Start(at));
+        cluster.processes[at].probe().exit_reason = None;
+        self.schedule_recovery(world, 500 * MS, 1500 * MS, Recovery::Start(at));
     }
 
     /// Either lets a metadata node die when it syncs a directory, or cuts its power. Together, they can leave and then
     /// undo a file name that was never synced.
-    fn undo_names(&mut self, world: &World, cluster: &mut Cluster) {
-        let at = *self.rng.pick(&cluster.of(Role::Meta));
+    fn undo_names(&mut self, world: &World, cluster: &mut SimCluster) {
+        let at = *self.rng.pick(&cluster.with_role(Role::Meta));
         let node = cluster.processes[at].node;
         if !world.is_up(node) {
             return;
         }
         if self.rng.once_in(2) {
             let after = self.rng.below(3) as u32;
-            world.machine(node).death = Some(Death {
+            world.machine(node).crash = Some(ScheduledCrash {
                 after,
-                of_names: true,
+                dir_syncs_only: true,
                 power: false,
             });
         } else {
             world.kill(node, true);
-            self.fallen(world, cluster, at, true, "");
+            self.handle_crash(world, cluster, at, true, "");
         }
     }
 
     /// Injects a random fault.
-    pub(crate) fn strike(&mut self, world: &World, cluster: &mut Cluster) {
+    pub(crate) fn inject(&mut self, world: &World, cluster: &mut SimCluster) {
         if self.names_only {
             return self.undo_names(world, cluster);
         }
@@ -148,15 +150,15 @@ impl Faults {
         let name = cluster.processes[at].name.clone();
         match self.rng.below(24) {
             0..=3 => self.crash(world, cluster, at),
-            19..=21 => self.doom(world, cluster, at),
+            19..=21 => self.schedule_crash(world, cluster, at),
             // All nodes fail at once.
             4 if self.rng.once_in(3) => {
                 for at in 0..cluster.processes.len() {
                     self.crash(world, cluster, at);
                 }
             }
-            5 | 6 => self.cut_off(world, cluster, at),
-            7 | 8 => self.cut_one_way(world, cluster, at),
+            5 | 6 => self.partition(world, cluster, at),
+            7 | 8 => self.partition_one_way(world, cluster, at),
             9 | 10 => {
                 let typical = self.rng.range(5 * MS, 400 * MS);
                 for other in cluster.processes.iter().map(|process| process.node) {
@@ -165,79 +167,79 @@ impl Faults {
                         world.net().slow_down(other, node, typical);
                     }
                 }
-                self.note(world, format!("{name}: slow network"));
-                self.later(world, SECOND, 5 * SECOND, Remedy::Heal(at));
+                self.record(world, format!("{name}: slow network"));
+                self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::Heal(at));
             }
             11 | 12 => {
                 let woken = world.net().break_some(world, node);
                 woken.into_iter().for_each(std::task::Waker::wake);
-                self.note(world, format!("{name}: connections break"));
+                self.record(world, format!("{name}: connections break"));
             }
             13 => {
                 let time = self.rng.range(50 * MS, 4 * SECOND);
                 if world.is_up(node) {
                     world.pause(node, time);
-                    self.note(world, format!("{name}: stands still"));
+                    self.record(world, format!("{name}: paused"));
                 }
             }
-            14 => self.disk_trouble(world, cluster, at),
+            14 => self.disk_fault(world, cluster, at),
             15 => {
                 let offset = self.rng.below(240 * SECOND) as i64 - 120 * SECOND as i64;
                 world.machine(node).wall_offset_ns = offset;
-                self.note(world, format!("{name}: the wall clock jumps"));
+                self.record(world, format!("{name}: the wall clock jumps"));
             }
             16 => self.pause_leader(world, cluster),
-            17 => self.damage(world, cluster),
+            17 => self.corrupt_chunks(world, cluster),
             18 | 22 | 23 => self.wipe(world, cluster),
             _ => {}
         }
     }
 
-    fn crash(&mut self, world: &World, cluster: &mut Cluster, at: usize) {
+    fn crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
         let node = cluster.processes[at].node;
         if world.is_up(node) {
             let power = self.rng.once_in(2);
             world.kill(node, power);
-            self.fallen(world, cluster, at, power, "");
+            self.handle_crash(world, cluster, at, power, "");
         }
     }
 
-    /// Makes a server die soon, between two changes of its disk. Other faults hit a task only while it awaits
-    /// something, so that the code between two awaits runs either completely or not at all.
-    fn doom(&mut self, world: &World, cluster: &Cluster, at: usize) {
+    /// Schedules a server crash between two disk operations. Other faults hit a task only at an
+    /// await point, so the code between two awaits runs either completely or not at all.
+    fn schedule_crash(&mut self, world: &World, cluster: &SimCluster, at: usize) {
         let process = &cluster.processes[at];
         if process.role == Role::Client || !world.is_up(process.node) {
             return;
         }
         let of_names = self.rng.once_in(2);
         let after = self.rng.below(if of_names { 4 } else { 40 }) as u32;
-        let death = Death {
+        let death = ScheduledCrash {
             after,
-            of_names,
+            dir_syncs_only: of_names,
             power: self.rng.once_in(2),
         };
-        world.machine(process.node).death = Some(death);
+        world.machine(process.node).crash = Some(death);
         let steps = if of_names {
-            "syncs of directories"
+            "directory syncs"
         } else {
-            "changes of its disk"
+            "disk operations"
         };
-        self.note(
+        self.record(
             world,
             format!("{}: dies after {after} more {steps}", process.name),
         );
     }
 
-    /// Handles the death of a server caused by [`Faults::doom`]. If `all` is set, cancels the pending deaths.
-    fn bury(&mut self, world: &World, cluster: &mut Cluster, at: usize, all: bool) {
+    /// Handles the death of a server caused by [`FaultInjector::schedule_crash`]. If `all` is set, cancels the pending deaths.
+    fn handle_scheduled_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, all: bool) {
         let mut machine = world.machine(cluster.processes[at].node);
-        let fallen = machine.fallen.take();
+        let crashed = machine.crashed.take();
         if all {
-            machine.death = None;
+            machine.crash = None;
         }
         drop(machine);
-        if let Some(death) = fallen {
-            self.fallen(
+        if let Some(death) = crashed {
+            self.handle_crash(
                 world,
                 cluster,
                 at,
@@ -248,8 +250,8 @@ impl Faults {
     }
 
     /// Handles the death of a process. If `power` is set, its machine lost power too.
-    fn fallen(&mut self, world: &World, cluster: &mut Cluster, at: usize, power: bool, when: &str) {
-        *cluster.processes[at].window() = crate::cluster::Window::default();
+    fn handle_crash(&mut self, world: &World, cluster: &mut SimCluster, at: usize, power: bool, when: &str) {
+        *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
         let lost = if power {
             world.disks().crash(&cluster.disk(at), &mut self.rng)
         } else {
@@ -260,11 +262,11 @@ impl Faults {
         } else {
             format!("killed{when}")
         };
-        self.note(world, format!("{}: {how}", cluster.processes[at].name));
-        self.later(world, 50 * MS, 6 * SECOND, Remedy::Start(at));
+        self.record(world, format!("{}: {how}", cluster.processes[at].name));
+        self.schedule_recovery(world, 50 * MS, 6 * SECOND, Recovery::Start(at));
     }
 
-    fn cut_off(&mut self, world: &World, cluster: &Cluster, at: usize) {
+    fn partition(&mut self, world: &World, cluster: &SimCluster, at: usize) {
         let node = cluster.processes[at].node;
         for other in &cluster.processes {
             if self.rng.below(4) > 0 {
@@ -273,11 +275,11 @@ impl Faults {
             }
         }
         let name = &cluster.processes[at].name;
-        self.note(world, format!("{name}: cut off"));
-        self.later(world, 200 * MS, 7 * SECOND, Remedy::Heal(at));
+        self.record(world, format!("{name}: partitioned"));
+        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::Heal(at));
     }
 
-    fn cut_one_way(&mut self, world: &World, cluster: &Cluster, at: usize) {
+    fn partition_one_way(&mut self, world: &World, cluster: &SimCluster, at: usize) {
         let node = cluster.processes[at].node;
         let outward = self.rng.once_in(2);
         for other in &cluster.processes {
@@ -291,17 +293,17 @@ impl Faults {
             }
         }
         let name = &cluster.processes[at].name;
-        self.note(
+        self.record(
             world,
             format!(
-                "{name}: cut off one way, {}",
+                "{name}: partitioned one way, {}",
                 if outward { "outward" } else { "inward" }
             ),
         );
-        self.later(world, 200 * MS, 7 * SECOND, Remedy::Heal(at));
+        self.schedule_recovery(world, 200 * MS, 7 * SECOND, Recovery::Heal(at));
     }
 
-    fn disk_trouble(&mut self, world: &World, cluster: &Cluster, at: usize) {
+    fn disk_fault(&mut self, world: &World, cluster: &SimCluster, at: usize) {
         let kind = self.rng.below(4);
         let role = cluster.processes[at].role;
         let name = &cluster.processes[at].name;
@@ -317,22 +319,22 @@ impl Faults {
             machine.disk_ns / MS
         );
         drop(machine);
-        self.note(world, line);
-        self.later(world, SECOND, 5 * SECOND, Remedy::Disk(at));
+        self.record(world, line);
+        self.schedule_recovery(world, SECOND, 5 * SECOND, Recovery::Disk(at));
     }
 
-    fn pause_leader(&mut self, world: &World, cluster: &Cluster) {
-        let Some(at) = cluster.leading() else { return };
+    fn pause_leader(&mut self, world: &World, cluster: &SimCluster) {
+        let Some(at) = cluster.leader_index() else { return };
         let time = self.rng.range(300 * MS, 5 * SECOND);
         world.pause(cluster.processes[at].node, time);
-        self.note(
+        self.record(
             world,
-            format!("{}: leader stands still", cluster.processes[at].name),
+            format!("{}: leader paused", cluster.processes[at].name),
         );
     }
 
     /// Flips a bit in some chunks of the storage node whose data may be destroyed.
-    fn damage(&mut self, world: &World, cluster: &Cluster) {
+    fn corrupt_chunks(&mut self, world: &World, cluster: &SimCluster) {
         let Some(at) = self.victims[0] else { return };
         let _bypass = Bypass::new();
         let mut flipped = 0;
@@ -351,15 +353,16 @@ impl Faults {
                 flipped += usize::from(file.write_all_at(&byte, offset).is_ok());
             }
         }
-        self.note(
+        self.record(
             world,
-            format!("{}: {flipped} chunks damaged", cluster.processes[at].name),
+            format!("{}: {flipped} chunks corrupted", cluster.processes[at].name),
         );
     }
 
-    /// Replaces the disk of one of the nodes whose data may be destroyed. A storage node is usually first cut off from
-    /// the others of its kind for a while. Its disk then often has the only copy of what clients have just written.
-    fn wipe(&mut self, world: &World, cluster: &mut Cluster) {
+    /// Replaces the disk of one of the nodes whose data may be destroyed. A storage node is usually
+    /// first partitioned from the other storage nodes, so that its disk often has the only replica
+    /// of recently written chunks.
+    fn wipe(&mut self, world: &World, cluster: &mut SimCluster) {
         let which = self.rng.below(2) as usize;
         let Some(at) = self.victims[which].take() else {
             return;
@@ -369,33 +372,33 @@ impl Faults {
         if role != Role::Storage || !world.is_up(node) || self.rng.once_in(4) {
             return self.replace_disk(world, cluster, at);
         }
-        for other in cluster.of(role).into_iter().filter(|other| *other != at) {
+        for other in cluster.with_role(role).into_iter().filter(|other| *other != at) {
             let other = cluster.processes[other].node;
             world.net().cut(node, other);
             world.net().cut(other, node);
         }
-        self.note(
+        self.record(
             world,
             format!(
-                "{}: cut off from the others of its kind",
+                "{}: partitioned from the other storage nodes",
                 cluster.processes[at].name
             ),
         );
-        self.later(world, SECOND, 6 * SECOND, Remedy::Replace(at));
+        self.schedule_recovery(world, SECOND, 6 * SECOND, Recovery::Replace(at));
     }
 
-    fn replace_disk(&mut self, world: &World, cluster: &mut Cluster, at: usize) {
+    fn replace_disk(&mut self, world: &World, cluster: &mut SimCluster, at: usize) {
         world.kill(cluster.processes[at].node, true);
-        *cluster.processes[at].window() = crate::cluster::Window::default();
+        *cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
         world.disks().wipe(&cluster.disk(at));
-        self.note(
+        self.record(
             world,
             format!(
                 "{}: disk replaced by an empty one",
                 cluster.processes[at].name
             ),
         );
-        self.later(world, SECOND, 4 * SECOND, Remedy::Start(at));
+        self.schedule_recovery(world, SECOND, 4 * SECOND, Recovery::Start(at));
     }
 }
 

@@ -6,27 +6,27 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
-use dfs_sim::{Defect, Settings, repeatable, run};
+use dfs_sim::{Defect, RunSettings, repeatable, run};
 
 /// Runs the simulated cluster with many seeds.
 #[derive(Parser)]
 struct Args {
-    /// How many seeds
+    /// Number of seeds
     #[arg(default_value_t = 500)]
     count: u64,
     /// The first seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Run this seed only, and print what happened
+    /// Run only this seed, and print its trace
     #[arg(long, value_name = "SEED")]
     reproduce: Option<u64>,
-    /// Run this seed only, and print how it went
+    /// Run only this seed, and print its summary
     #[arg(long, value_name = "SEED", conflicts_with = "reproduce")]
     only: Option<u64>,
-    /// Seeds run at a time
+    /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: u64,
-    /// Put in a mistake
+    /// Inject a bug, to check that the simulation detects it
     #[arg(long, value_enum)]
     defect: Option<Defect>,
     /// Print a line for every seed
@@ -34,20 +34,20 @@ struct Args {
     verbose: bool,
 }
 
-/// Exit code if a promise was broken. Errors of this program itself use 1.
+/// Exit code if a guarantee was violated. Errors of the simulator itself use 1.
 const VIOLATED: u8 = 3;
 /// CPU seconds after which a seed counts as hanging; a normal run takes a few. CPU time is used because the elapsed
 /// time also depends on other load.
-const PROCESSOR_MAX_S: u64 = 300;
+const CPU_LIMIT_S: u64 = 300;
 const WALL_MAX_S: u32 = 3600;
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let well = match args.reproduce.or(args.only) {
+    let passed = match args.reproduce.or(args.only) {
         Some(seed) => one(seed, &args)?,
         None => many::run(&args)?,
     };
-    Ok(if well {
+    Ok(if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::from(VIOLATED)
@@ -55,16 +55,16 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 fn one(seed: u64, args: &Args) -> anyhow::Result<bool> {
-    repeatable().context("cannot start again with memory at fixed addresses")?;
+    repeatable().context("cannot re-execute with address space randomization disabled")?;
     let limit = libc::rlimit {
-        rlim_cur: PROCESSOR_MAX_S,
-        rlim_max: PROCESSOR_MAX_S + 10,
+        rlim_cur: CPU_LIMIT_S,
+        rlim_max: CPU_LIMIT_S + 10,
     };
     // SAFETY: the limit is valid during the call, which only reads it. Beyond the limit, the kernel ends this process
     // with SIGXCPU.
     if unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limit) } != 0 {
         return Err(std::io::Error::last_os_error())
-            .context("cannot limit the time of the processor");
+            .context("cannot set the CPU time limit");
     }
     // A process that waits forever uses no CPU time.
     // SAFETY: makes the kernel end this process with SIGALRM after that time, and accesses no memory.
@@ -76,7 +76,7 @@ fn one(seed: u64, args: &Args) -> anyhow::Result<bool> {
             .with_ansi(false)
             .init();
     }
-    let report = run(&Settings {
+    let report = run(&RunSettings {
         seed,
         keep_trace: args.reproduce.is_some(),
         defect: args.defect,

@@ -16,18 +16,18 @@ use crate::{Args, VIOLATED};
 /// Interval between progress messages of a long run.
 const PROGRESS: Duration = Duration::from_secs(60);
 
-/// Runs the seeds. Prints what went wrong and how to repeat it. Returns `false` if a seed broke a promise or did not
-/// end.
+/// Runs the seeds, and prints each failure and how to reproduce it. Returns `false` if a seed
+/// violated a guarantee or did not terminate.
 ///
 /// # Errors
-/// A seed cannot be started.
+/// The process for a seed cannot be started.
 pub(crate) fn run(args: &Args) -> anyhow::Result<bool> {
-    let round = Round {
+    let round = SeedRunner {
         args,
         next: AtomicU64::new(args.from),
-        tally: Mutex::default(),
+        totals: Mutex::default(),
         started: Instant::now(),
-        said: Mutex::new(Instant::now()),
+        last_progress: Mutex::new(Instant::now()),
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs.max(1))
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<bool> {
 }
 
 #[derive(Default)]
-struct Tally {
+struct SeedTotals {
     seeds: u64,
     bad: Vec<u64>,
     operations: u64,
@@ -49,23 +49,23 @@ struct Tally {
     faults: u64,
 }
 
-struct Round<'a> {
+struct SeedRunner<'a> {
     args: &'a Args,
     next: AtomicU64,
-    tally: Mutex<Tally>,
+    totals: Mutex<SeedTotals>,
     started: Instant,
-    said: Mutex<Instant>,
+    last_progress: Mutex<Instant>,
 }
 
-impl Round<'_> {
+impl SeedRunner<'_> {
     fn work(&self) -> anyhow::Result<()> {
         loop {
             let seed = self.next.fetch_add(1, Ordering::Relaxed);
             if seed >= self.args.from.saturating_add(self.args.count) {
                 return Ok(());
             }
-            self.judge(seed, &self.one(seed)?);
-            self.say_progress();
+            self.record_result(seed, &self.one(seed)?);
+            self.print_progress();
         }
     }
 
@@ -91,22 +91,22 @@ impl Round<'_> {
         Ok(output)
     }
 
-    fn judge(&self, seed: u64, output: &Output) {
+    fn record_result(&self, seed: u64, output: &Output) {
         let text = String::from_utf8_lossy(&output.stdout);
-        let mut tally = self.tally.lock();
-        tally.seeds += 1;
+        let mut totals = self.totals.lock();
+        totals.seeds += 1;
         let count = |what: &str| number_before(&text, what);
-        tally.operations += count(" operations");
-        tally.reads += count(" reads");
-        tally.faults += count(" faults");
-        let well = output.status.success();
-        if !well {
-            tally.bad.push(seed);
+        totals.operations += count(" operations");
+        totals.reads += count(" reads");
+        totals.faults += count(" faults");
+        let passed = output.status.success();
+        if !passed {
+            totals.bad.push(seed);
         }
-        if self.args.verbose || !well {
+        if self.args.verbose || !passed {
             print!("{text}");
         }
-        if !well && output.status.code() != Some(i32::from(VIOLATED)) {
+        if !passed && output.status.code() != Some(i32::from(VIOLATED)) {
             println!(
                 "seed {seed} failed: {}\n{}",
                 output.status,
@@ -115,13 +115,13 @@ impl Round<'_> {
         }
     }
 
-    fn say_progress(&self) {
-        let mut said = self.said.lock();
-        if said.elapsed() >= PROGRESS {
-            *said = Instant::now();
-            let tally = self.tally.lock();
-            let seeds = tally.seeds;
-            let bad = tally.bad.len();
+    fn print_progress(&self) {
+        let mut last_progress = self.last_progress.lock();
+        if last_progress.elapsed() >= PROGRESS {
+            *last_progress = Instant::now();
+            let totals = self.totals.lock();
+            let seeds = totals.seeds;
+            let bad = totals.bad.len();
             let seconds = self.started.elapsed().as_secs();
             println!(
                 "{seeds} of {} seeds, {bad} with violations, {seconds} s",
@@ -131,22 +131,22 @@ impl Round<'_> {
     }
 
     fn finish(self) -> bool {
-        let mut tally = self.tally.into_inner();
-        tally.bad.sort_unstable();
+        let mut totals = self.totals.into_inner();
+        totals.bad.sort_unstable();
         println!(
             "{} seeds from {} on, {} with violations: {} operations, {} reads, {} faults, {:.1} s",
-            tally.seeds,
+            totals.seeds,
             self.args.from,
-            tally.bad.len(),
-            tally.operations,
-            tally.reads,
-            tally.faults,
+            totals.bad.len(),
+            totals.operations,
+            totals.reads,
+            totals.faults,
             self.started.elapsed().as_secs_f64()
         );
-        for seed in &tally.bad {
-            println!("  again, with everything that happened: scripts/sim.sh --reproduce {seed}");
+        for seed in &totals.bad {
+            println!("  reproduce with: scripts/sim.sh --reproduce {seed}");
         }
-        tally.bad.is_empty()
+        totals.bad.is_empty()
     }
 }
 

@@ -1,10 +1,10 @@
-//! The network between the machines. Connections deliver bytes in order and with a delay, but not while the network is
-//! cut.
+//! The simulated network. Connections deliver bytes in order and with a delay, except across a
+//! partition.
 //!
-//! A cut holds data back, like TCP, which retransmits lost packets. When the cut ends, the data arrives, possibly long
-//! after the sender has given up and repeated the request elsewhere. Requests can therefore arrive late, twice, or in a
-//! different order. A broken connection loses all data in flight, possibly including the answer to a request that has
-//! already taken effect.
+//! A partition holds data back, like TCP, which retransmits lost packets. When the partition heals,
+//! the data arrives, possibly long after the sender has timed out and retried the request
+//! elsewhere. Requests can therefore arrive late, twice, or reordered. A reset connection loses all
+//! data in flight, possibly including the response to a request that has already taken effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use dfs_proto::machine::{Connecting, Link, Links};
+use dfs_proto::sim_hooks::{SimConnecting, SimConnection, SimIncoming};
 use dfs_tests::rng::Rng;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -28,7 +28,7 @@ use crate::world::{MS, NodeIndex, Ns, World};
 /// Most bytes in flight in one direction.
 const WINDOW_BYTES: usize = 1 << 20;
 /// Interval and maximum number of connection attempts while the network is cut.
-const CONNECT_AGAIN: std::time::Duration = std::time::Duration::from_millis(500);
+const CONNECT_RETRY: std::time::Duration = std::time::Duration::from_millis(500);
 const CONNECT_TRIES: u32 = 20;
 
 #[derive(Debug)]
@@ -42,20 +42,20 @@ enum Segment {
 struct End {
     node: NodeIndex,
     /// Data from the other end that has not been delivered yet: time of arrival, time of sending, content.
-    coming: VecDeque<(Ns, Ns, Segment)>,
-    coming_bytes: usize,
+    in_flight: VecDeque<(Ns, Ns, Segment)>,
+    in_flight_bytes: usize,
     arrived: VecDeque<Bytes>,
     ended: bool,
     broken: bool,
-    /// Whether no program holds this end any more.
-    gone: bool,
+    /// Whether the owning process has closed this end.
+    closed: bool,
     /// Whether the machine lost power, so that it neither receives nor sends anything.
-    silent: bool,
+    powered_off: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-type Acceptor = mpsc::UnboundedSender<io::Result<Box<dyn Link>>>;
+type Acceptor = mpsc::UnboundedSender<io::Result<Box<dyn SimConnection>>>;
 
 /// All connections.
 #[derive(Debug)]
@@ -129,17 +129,17 @@ impl Net {
         }
     }
 
-    /// Sends the data again that was held back.
+    /// Retransmits the data that a partition held back.
     fn resume(&mut self, world: &World, link: u64) {
         for end in 0..2 {
             let from = self.links[&link][1 - end].node;
             let to = self.links[&link][end].node;
-            if self.is_cut(from, to) || self.links[&link][end].coming.is_empty() {
+            if self.is_cut(from, to) || self.links[&link][end].in_flight.is_empty() {
                 continue;
             }
             let delay = self.delay(from, to);
             let last = self.links[&link][end]
-                .coming
+                .in_flight
                 .back()
                 .map_or(0, |(at, ..)| *at);
             world.deliver_at((world.now() + delay).max(last), link, end);
@@ -173,8 +173,8 @@ impl Net {
         };
         for (end, _) in ends.iter_mut().zip(sides).filter(|(_, hit)| *hit) {
             end.broken = true;
-            end.coming.clear();
-            end.coming_bytes = 0;
+            end.in_flight.clear();
+            end.in_flight_bytes = 0;
             woken.extend(end.reader.take());
             woken.extend(end.writer.take());
             world.touch(end.node);
@@ -198,14 +198,14 @@ impl Net {
             let ends = self.links.get_mut(&link).expect("listed");
             if held_back {
                 // The sender that would retransmit this data is gone.
-                ends[1 - mine].coming.clear();
-                ends[1 - mine].coming_bytes = 0;
+                ends[1 - mine].in_flight.clear();
+                ends[1 - mine].in_flight_bytes = 0;
             }
-            if ends[mine].gone {
+            if ends[mine].closed {
                 continue;
             }
-            ends[mine].gone = true;
-            ends[mine].silent = power;
+            ends[mine].closed = true;
+            ends[mine].powered_off = power;
             ends[mine].reader = None;
             ends[mine].writer = None;
             // If the machine is still up, its kernel resets the connections of the killed process.
@@ -216,7 +216,7 @@ impl Net {
             }
         }
         woken.into_iter().for_each(Waker::wake);
-        self.links.retain(|_, ends| !(ends[0].gone && ends[1].gone));
+        self.links.retain(|_, ends| !(ends[0].closed && ends[1].closed));
     }
 
     /// Restores the power of a machine. It resets all connections that it does not know.
@@ -227,7 +227,7 @@ impl Net {
         }
         for link in self.links.keys().copied().collect::<Vec<_>>() {
             let ends = &self.links[&link];
-            if let Some(dead) = ends.iter().position(|end| end.node == node && end.silent) {
+            if let Some(dead) = ends.iter().position(|end| end.node == node && end.powered_off) {
                 let mut sides = [false; 2];
                 sides[1 - dead] = true;
                 woken.extend(self.break_link(world, link, sides));
@@ -243,25 +243,25 @@ impl Net {
         let source = ends[from].node;
         let target = ends[1 - from].node;
         let to = &mut ends[1 - from];
-        if to.gone || to.broken {
+        if to.closed || to.broken {
             return;
         }
         let now = world.now();
         if let Segment::Bytes(bytes) = &segment {
-            to.coming_bytes += bytes.len();
-            if let Some((_, sent, Segment::Bytes(last))) = to.coming.back_mut()
+            to.in_flight_bytes += bytes.len();
+            if let Some((_, sent, Segment::Bytes(last))) = to.in_flight.back_mut()
                 && *sent == now
             {
                 last.extend_from_slice(bytes);
                 return;
             }
         }
-        let earliest = to.coming.back().map_or(0, |(at, ..)| *at);
+        let earliest = to.in_flight.back().map_or(0, |(at, ..)| *at);
         let delay = self.delay(source, target);
         let at = (now + delay).max(earliest);
         let cut = self.is_cut(source, target);
         self.links.get_mut(&link).expect("looked up")[1 - from]
-            .coming
+            .in_flight
             .push_back((at, now, segment));
         if !cut {
             world.deliver_at(at, link, 1 - from);
@@ -283,17 +283,17 @@ impl Net {
         let mut bytes = 0;
         let mut last = false;
         while ends[end]
-            .coming
+            .in_flight
             .front()
             .is_some_and(|(at, ..)| *at <= world.now())
         {
-            let Some((.., segment)) = ends[end].coming.pop_front() else {
+            let Some((.., segment)) = ends[end].in_flight.pop_front() else {
                 break;
             };
             match segment {
                 Segment::Bytes(part) => {
                     bytes += part.len();
-                    ends[end].coming_bytes -= part.len();
+                    ends[end].in_flight_bytes -= part.len();
                     ends[end].arrived.push_back(part.freeze());
                 }
                 Segment::End => (ends[end].ended, last) = (true, true),
@@ -303,12 +303,12 @@ impl Net {
             return woken;
         }
         if world.keeps_lines() {
-            world.note(&format!(
+            world.trace_line(&format!(
                 "{from} -> {to}: {bytes} bytes{}",
                 if last { ", end" } else { "" }
             ));
         } else {
-            world.note(&format!("{from}{to}{bytes}"));
+            world.trace_line(&format!("{from}{to}{bytes}"));
         }
         if let Some(reader) = ends[end].reader.take() {
             woken.push(reader);
@@ -337,14 +337,14 @@ impl Net {
         let Some(ends) = self.links.get_mut(&link) else {
             return;
         };
-        ends[end].gone = true;
-        if ends[1 - end].gone {
+        ends[end].closed = true;
+        if ends[1 - end].closed {
             self.links.remove(&link);
         }
     }
 }
 
-/// A program's handle to a connection.
+/// A process's handle to a connection.
 #[derive(Debug)]
 struct Socket {
     link: u64,
@@ -407,12 +407,12 @@ impl AsyncWrite for Socket {
                 return Poll::Ready(Err(reset()));
             }
             // If the peer process is gone but its machine is up, one more write succeeds before the reset arrives.
-            let room = WINDOW_BYTES.saturating_sub(ends[1 - self.end].coming_bytes);
-            if room == 0 {
+            let capacity = WINDOW_BYTES.saturating_sub(ends[1 - self.end].in_flight_bytes);
+            if capacity == 0 {
                 ends[self.end].writer = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            let take = buf.len().min(room);
+            let take = buf.len().min(capacity);
             net.send(
                 world,
                 self.link,
@@ -449,7 +449,7 @@ impl Drop for Socket {
 }
 
 /// Listens on an address of the current machine.
-pub(crate) fn listen(address: SocketAddr) -> io::Result<Links> {
+pub(crate) fn listen(address: SocketAddr) -> io::Result<SimIncoming> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let listening = World::with(|world| {
         let node = world.current().expect("a node listens");
@@ -460,7 +460,7 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<Links> {
 }
 
 /// Connects the current machine to an address.
-pub(crate) fn connect(address: &str) -> Connecting {
+pub(crate) fn connect(address: &str) -> SimConnecting {
     let address: Result<SocketAddr, _> = address.parse();
     Box::pin(async move {
         let address = address.map_err(io::Error::other)?;
@@ -477,7 +477,7 @@ pub(crate) fn connect(address: &str) -> Connecting {
                 return Err(io::ErrorKind::HostUnreachable.into());
             };
             if !reachable {
-                tokio::time::sleep(CONNECT_AGAIN).await;
+                tokio::time::sleep(CONNECT_RETRY).await;
                 continue;
             }
             tokio::time::sleep(std::time::Duration::from_nanos(2 * delay)).await;
@@ -492,7 +492,7 @@ pub(crate) fn connect(address: &str) -> Connecting {
                 Some(near)
             });
             return match made.flatten() {
-                Some(socket) => Ok(Box::new(socket) as Box<dyn Link>),
+                Some(socket) => Ok(Box::new(socket) as Box<dyn SimConnection>),
                 None => Err(io::ErrorKind::ConnectionRefused.into()),
             };
         }

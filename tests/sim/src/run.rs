@@ -13,34 +13,34 @@ use dfs_tests::history::{self, Object, Operation, Verdict};
 use parking_lot::Mutex;
 
 use crate::{
-    cluster::{Cluster, Role, Simulated, has_default_elections},
-    faults::{Faults, chunk_files},
+    cluster::{SimCluster, Role, SimulatedMachine, has_default_elections},
+    faults::{FaultInjector, chunk_files},
     shim, workload,
     world::{Bypass, MS, Ns, SECOND, World},
 };
 
-/// A mistake that is put in on purpose, to see that it is found.
+/// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Defect {
     /// Storage nodes acknowledge chunks that are not on disk.
     ChunksNotSynced,
     /// Metadata nodes acknowledge entries and votes that are not on disk.
     LogNotSynced,
-    /// Names that a process gave and did not live to sync are never synced: its successor relies on them as they are.
+    /// Directory entries that a crashed process left unsynced are never synced by its successor.
     NamesNotSynced,
-    /// One copy of a chunk is enough for an acknowledgement.
+    /// The write quorum is one replica.
     QuorumOfOne,
-    /// A leader's clock runs at a quarter of its speed: it answers reads long after its lease.
+    /// A leader's clock runs far too slowly, so it serves reads long after its lease has expired.
     SlowClock,
-    /// A repair job that was lost is never issued again.
+    /// A lost repair job is never reissued.
     JobsNotLeased,
-    /// Chunks that no file lists are never deleted.
+    /// Orphan chunks are never deleted.
     OrphansKept,
 }
 
 /// Settings of a run.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RunSettings {
     /// The seed, which determines everything in the run.
     pub seed: u64,
     /// Whether to keep the trace as text.
@@ -51,12 +51,12 @@ pub struct Settings {
 
 /// Result of a run.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct RunReport {
     /// The seed.
     pub seed: u64,
-    /// Broken promises.
+    /// Violated guarantees.
     pub violations: Vec<String>,
-    /// Checksum of everything that happened.
+    /// Checksum of the trace.
     pub hash: u64,
     /// The trace, if requested.
     pub trace: Vec<String>,
@@ -74,7 +74,7 @@ pub struct Report {
     pub turns: u64,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for RunReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (operations, unknown) = self.operations;
         write!(
@@ -96,15 +96,15 @@ impl fmt::Display for Report {
 }
 
 /// Interval between checks of the cluster's state.
-const LOOK: Ns = 500 * MS;
+const POLL_INTERVAL: Ns = 500 * MS;
 /// Longest time until the cluster is up.
 const START_MAX: Ns = 30 * SECOND;
 /// Longest time from the last fault until the cluster has recovered.
 const HEAL_MAX: Ns = 150 * SECOND;
 /// Longest duration of the final reads.
 const AUDIT_MAX: Ns = 90 * SECOND;
-/// Longest time until another leader is elected, as promised for the default times of heartbeats and elections. Twice as
-/// long if both are half as frequent.
+/// Guaranteed failover time with the default Raft timeouts. Doubled for seeds that double the
+/// timeouts.
 const ELECTION_MAX: Ns = 2 * SECOND;
 
 static INSTALL: Once = Once::new();
@@ -115,10 +115,10 @@ static INSTALL: Once = Once::new();
 /// # Panics
 /// The thread cannot be created, or the simulation itself fails.
 #[must_use]
-pub fn run(settings: &Settings) -> Report {
+pub fn run(settings: &RunSettings) -> RunReport {
     INSTALL.call_once(|| {
         assert!(shim::installed() > 0);
-        dfs_proto::machine::simulate(&Simulated);
+        dfs_proto::sim_hooks::install(&SimulatedMachine);
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             // A process that is dead in the simulation may still execute some code. Panics in that code do not count.
@@ -134,7 +134,7 @@ pub fn run(settings: &Settings) -> Report {
         .stack_size(16 << 20);
     let seed = settings.seed;
     let running = thread
-        .spawn(move || go(&settings))
+        .spawn(move || run_on_this_thread(&settings))
         .expect("a thread can be made");
     match running.join() {
         Ok(report) => report,
@@ -170,7 +170,7 @@ pub fn directory(process: u32) -> PathBuf {
 
 /// All nodes except those whose disk was replaced. A node with a new disk is registered as a new node with the same
 /// name.
-fn present(state: &State) -> impl Iterator<Item = &Node> {
+fn current_nodes(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().filter(|node| {
         !state
             .nodes()
@@ -179,14 +179,14 @@ fn present(state: &State) -> impl Iterator<Item = &Node> {
 }
 
 struct Run {
-    cluster: Cluster,
-    faults: Faults,
-    settings: Settings,
+    cluster: SimCluster,
+    faults: FaultInjector,
+    settings: RunSettings,
     violations: Vec<String>,
     healed_in: Ns,
 }
 
-fn go(settings: &Settings) -> Report {
+fn run_on_this_thread(settings: &RunSettings) -> RunReport {
     let seed = settings.seed;
     let process = std::process::id();
     let root = directory(process);
@@ -195,10 +195,10 @@ fn go(settings: &Settings) -> Report {
     let world = World::new(seed, &root, settings.keep_trace);
     // Everything that uses random numbers, including every hash map, must be created while the world controls this
     // thread.
-    let run = world.rule(|world| {
+    let run = world.enter(|world| {
         let mut run = Run::new(world, settings, &root);
-        run.play(world);
-        run.judge(world);
+        run.execute(world);
+        run.check_histories(world);
         run
     });
     let _ = fs::remove_dir_all(&root);
@@ -206,10 +206,10 @@ fn go(settings: &Settings) -> Report {
 }
 
 impl Run {
-    fn new(world: &World, settings: &Settings, root: &Path) -> Self {
+    fn new(world: &World, settings: &RunSettings, root: &Path) -> Self {
         let (settings, seed) = (settings.clone(), settings.seed);
-        let cluster = Cluster::new(world, seed, root, [3, 4, 3], settings.defect);
-        let mut faults = Faults::new(seed, &cluster);
+        let cluster = SimCluster::new(world, seed, root, [3, 4, 3], settings.defect);
+        let mut faults = FaultInjector::new(seed, &cluster);
         // This defect shows only after three specific faults in a row, which would be rare among all the others.
         faults.names_only = settings.defect == Some(Defect::NamesNotSynced);
         let run = Self {
@@ -219,18 +219,18 @@ impl Run {
             violations: Vec::new(),
             healed_in: 0,
         };
-        run.plant(world);
+        run.inject_defect(world);
         run
     }
 
-    fn plant(&self, world: &World) {
+    fn inject_defect(&self, world: &World) {
         world.disks().forgets_inherited = self.settings.defect == Some(Defect::NamesNotSynced);
         for (at, process) in self.cluster.processes.iter().enumerate() {
             let mut machine = world.machine(process.node);
             match (self.settings.defect, process.role) {
                 (Some(Defect::ChunksNotSynced), Role::Storage)
                 | (Some(Defect::LogNotSynced), Role::Meta) => {
-                    machine.lies_about_sync = true;
+                    machine.drops_syncs = true;
                 }
                 (Some(Defect::SlowClock), Role::Meta) if at % 2 == 0 => {
                     machine.drift_ppm = -900_000
@@ -240,13 +240,13 @@ impl Run {
         }
     }
 
-    fn play(&mut self, world: &World) {
+    fn execute(&mut self, world: &World) {
         if self.start(world) {
             self.chaos(world);
-            self.peace(world);
+            self.recover_and_audit(world);
         }
         for at in 0..self.cluster.processes.len() {
-            *self.cluster.processes[at].window() = crate::cluster::Window::default();
+            *self.cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
             world.kill(self.cluster.processes[at].node, true);
         }
     }
@@ -269,27 +269,27 @@ impl Run {
             if done(self) {
                 return true;
             }
-            self.wait(world, LOOK);
-            self.faults.remedy(world, &mut self.cluster, false);
+            self.wait(world, POLL_INTERVAL);
+            self.faults.recover(world, &mut self.cluster, false);
         }
         done(self)
     }
 
     fn start(&mut self, world: &World) -> bool {
-        for at in [self.cluster.of(Role::Meta), self.cluster.of(Role::Storage)].concat() {
+        for at in [self.cluster.with_role(Role::Meta), self.cluster.with_role(Role::Storage)].concat() {
             self.cluster.start(world, at);
         }
-        let storages = self.cluster.of(Role::Storage).len();
+        let storages = self.cluster.with_role(Role::Storage).len();
         let up = self.wait_for(world, START_MAX, |run| {
             run.cluster
                 .leader()
-                .is_some_and(|leader| leader.peek(|state| state.nodes().count()) == storages)
+                .is_some_and(|leader| leader.read_local(|state| state.nodes().count()) == storages)
         });
         if !up {
             self.violations.push("the cluster did not come up".into());
             return false;
         }
-        let clients: Vec<_> = self.cluster.of(Role::Client);
+        let clients: Vec<_> = self.cluster.with_role(Role::Client);
         let names: Vec<_> = clients
             .iter()
             .map(|at| self.cluster.processes[*at].name.clone())
@@ -304,7 +304,7 @@ impl Run {
         });
         if let Err(error) = prepared {
             self.violations
-                .push(format!("nothing could be prepared: {error}"));
+                .push(format!("cannot create the initial files: {error}"));
             return false;
         }
         for at in clients {
@@ -320,7 +320,7 @@ impl Run {
         max: Ns,
         task: impl Future<Output = Result<(), dfs_client::Error>> + Send + 'static,
     ) -> Result<(), String> {
-        let node = self.cluster.processes[self.cluster.of(Role::Client)[0]].node;
+        let node = self.cluster.processes[self.cluster.with_role(Role::Client)[0]].node;
         world.kill(node, false);
         let outcome = Arc::new(Mutex::new(None));
         let set = outcome.clone();
@@ -333,42 +333,42 @@ impl Run {
         let get = || outcome.lock().clone();
         self.wait_for(world, max, |_| get().is_some());
         world.kill(node, false);
-        get().unwrap_or_else(|| Err("no answer within the time given".into()))
+        get().unwrap_or_else(|| Err("timed out".into()))
     }
 
     fn chaos(&mut self, world: &World) {
         self.wait(world, SECOND);
         let end = world.now() + 15 * SECOND;
         while world.now() < end {
-            self.faults.strike(world, &mut self.cluster);
+            self.faults.inject(world, &mut self.cluster);
             let pause = self.faults.pause();
             self.wait(world, pause);
-            self.faults.remedy(world, &mut self.cluster, false);
+            self.faults.recover(world, &mut self.cluster, false);
         }
     }
 
-    fn peace(&mut self, world: &World) {
-        world.note("peace");
-        self.faults.remedy(world, &mut self.cluster, true);
+    fn recover_and_audit(&mut self, world: &World) {
+        world.trace_line("peace");
+        self.faults.recover(world, &mut self.cluster, true);
         self.cluster.shared.stop.store(true, Ordering::Relaxed);
         let since = world.now();
         let mut missing = String::new();
-        let well = self.wait_for(world, HEAL_MAX, |run| match run.troubles() {
+        let recovered = self.wait_for(world, HEAL_MAX, |run| match run.unrecovered_reason() {
             None => true,
-            Some(trouble) => {
-                missing = trouble;
+            Some(reason) => {
+                missing = reason;
                 false
             }
         });
         self.healed_in = world.now() - since;
-        if !well {
+        if !recovered {
             self.violations.push(format!(
-                "not well {} s after the last fault: {missing}",
+                "not recovered {} s after the last fault: {missing}",
                 HEAL_MAX / SECOND
             ));
         }
         // End the clients before the final reads, so that no unrecorded change can interfere.
-        for at in self.cluster.of(Role::Client) {
+        for at in self.cluster.with_role(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
         let meta = self.cluster.meta_addresses();
@@ -378,7 +378,7 @@ impl Run {
         });
         if let Err(error) = audited {
             self.violations
-                .push(format!("the last read fails: {error}"));
+                .push(format!("the final read failed: {error}"));
         }
         let agree = self.wait_for(world, 10 * SECOND, |run| run.replicas_differ().is_none());
         if !agree {
@@ -393,9 +393,10 @@ impl Run {
         }
     }
 
-    /// Checks that another leader is elected soon after the leader loses power, or stands still for ten seconds.
+    /// Checks that another leader is elected soon after the leader loses power or is paused for ten
+    /// seconds.
     fn check_election(&mut self, world: &World) {
-        let Some(at) = self.cluster.leading() else {
+        let Some(at) = self.cluster.leader_index() else {
             return;
         };
         if self.settings.seed % 4 < 2 {
@@ -403,36 +404,36 @@ impl Run {
         } else {
             world.pause(self.cluster.processes[at].node, 10 * SECOND);
         }
-        // A leader that stands still does not know that it was replaced.
-        *self.cluster.processes[at].window() = crate::cluster::Window::default();
+        // A paused leader does not know that it was replaced.
+        *self.cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
         let max = if has_default_elections(self.settings.seed) {
             ELECTION_MAX
         } else {
             2 * ELECTION_MAX
         };
-        if !self.wait_for(world, max, |run| run.cluster.leading().is_some()) {
+        if !self.wait_for(world, max, |run| run.cluster.leader_index().is_some()) {
             self.violations
                 .push(format!("no other leader within {} s", max / SECOND));
         }
     }
 
     /// Describes what is still wrong; `None` if the cluster has recovered.
-    fn troubles(&self) -> Option<String> {
+    fn unrecovered_reason(&self) -> Option<String> {
         let Some(leader) = self.cluster.leader() else {
             return Some("no leader".into());
         };
-        let trouble = leader.peek(|state| {
-            let figures = state.counters();
-            if let Some(node) = present(state).find(|node| node.state() != NodeState::Alive) {
+        let reason = leader.read_local(|state| {
+            let counters = state.counters();
+            if let Some(node) = current_nodes(state).find(|node| node.state() != NodeState::Alive) {
                 return Some(format!("node {} is {}", node.name, node.state()));
             }
-            if figures.under_replicated + figures.missing > 0 {
-                return Some(format!("{figures:?}"));
+            if counters.under_replicated + counters.missing > 0 {
+                return Some(format!("{counters:?}"));
             }
             if let Some((_, version)) = state.garbage().next() {
                 return Some(format!("version {version} is not released"));
             }
-            let doomed = present(state).find_map(|node| {
+            let doomed = current_nodes(state).find_map(|node| {
                 state
                     .doomed(node.id)
                     .next()
@@ -440,15 +441,15 @@ impl Run {
             });
             doomed.map(|(node, chunk)| format!("chunk {chunk} is to be deleted on node {node}"))
         });
-        trouble.or_else(|| leader.peek(|state| self.disks_differ(state)))
+        reason.or_else(|| leader.read_local(|state| self.disks_differ(state)))
     }
 
     /// Compares the chunks on the disks with those recorded in the metadata.
     fn disks_differ(&self, state: &State) -> Option<String> {
         let _bypass = Bypass::new();
-        for at in self.cluster.of(Role::Storage) {
+        for at in self.cluster.with_role(Role::Storage) {
             let name = &self.cluster.processes[at].name;
-            let Some(node) = present(state).find(|node| node.name == *name) else {
+            let Some(node) = current_nodes(state).find(|node| node.name == *name) else {
                 continue;
             };
             let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
@@ -474,13 +475,13 @@ impl Run {
 
     fn replicas_differ(&self) -> Option<String> {
         let mut first: Option<(String, u64, State)> = None;
-        for at in self.cluster.of(Role::Meta) {
+        for at in self.cluster.with_role(Role::Meta) {
             let process = &self.cluster.processes[at];
-            let Some(raft) = process.window().raft.clone() else {
+            let Some(raft) = process.probe().raft.clone() else {
                 return Some(format!("{} is down", process.name));
             };
             let index = raft.status().applied_index;
-            let state = raft.peek(State::clone);
+            let state = raft.read_local(State::clone);
             match &first {
                 None => first = Some((process.name.clone(), index, state)),
                 Some((name, known, expected)) => {
@@ -504,15 +505,15 @@ impl Run {
 
     /// Checks the invariants of the state on every metadata node, and that a snapshot restores it.
     fn check_state(&mut self) {
-        for at in self.cluster.of(Role::Meta) {
+        for at in self.cluster.with_role(Role::Meta) {
             let name = self.cluster.processes[at].name.clone();
-            let Some(raft) = self.cluster.processes[at].window().raft.clone() else {
+            let Some(raft) = self.cluster.processes[at].probe().raft.clone() else {
                 continue;
             };
-            let state = raft.peek(State::clone);
+            let state = raft.read_local(State::clone);
             if let Err(faults) = check(&state) {
                 self.violations.push(format!(
-                    "the state of {name} contradicts itself: {}",
+                    "the state of {name} violates an invariant: {}",
                     faults.join("; ")
                 ));
             }
@@ -529,7 +530,7 @@ impl Run {
         }
     }
 
-    fn judge(&mut self, world: &World) {
+    fn check_histories(&mut self, world: &World) {
         self.violations.extend(
             world
                 .panics
@@ -553,19 +554,19 @@ impl Run {
                     .violations
                     .push(format!("{object:?} is not linearizable: {why}")),
                 Verdict::TooLong => self.violations.push(format!(
-                    "the history of {object:?} is too long to be judged"
+                    "the history of {object:?} is too long to check"
                 )),
             }
         }
     }
 
-    fn report(self, world: World) -> Report {
+    fn report(self, world: World) -> RunReport {
         let seconds = |ns: Ns| ns as f64 / SECOND as f64;
         let shared = self.cluster.shared.lock();
         let unknown = shared
             .operations
             .iter()
-            .filter(|o| o.answer == history::Answer::Unknown)
+            .filter(|o| o.outcome == history::Outcome::Unknown)
             .count();
         let operations = (shared.operations.len(), unknown);
         let reads = shared.reads;
@@ -574,7 +575,7 @@ impl Run {
         let total = seconds(world.now());
         let turns = world.turns.get();
         let (hash, trace) = world.into_trace();
-        Report {
+        RunReport {
             seed: self.settings.seed,
             violations: self.violations,
             hash,

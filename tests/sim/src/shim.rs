@@ -56,9 +56,9 @@ pub(crate) fn installed() -> usize {
 /// Makes the kernel use fixed memory addresses from the next start of the program on. Returns `true` if no restart is
 /// needed, because they are already in use or not available.
 pub(crate) fn fix_addresses() -> bool {
-    const ASK: libc::c_ulong = 0xffff_ffff;
+    const QUERY: libc::c_ulong = 0xffff_ffff;
     // SAFETY: the call only reads and sets flags of this process.
-    let now = unsafe { libc::personality(ASK) };
+    let now = unsafe { libc::personality(QUERY) };
     if now < 0 || now & libc::ADDR_NO_RANDOMIZE != 0 {
         return true;
     }
@@ -220,34 +220,34 @@ extern "C" fn close(fd: RawFd) -> c_int {
 }
 
 /// Whether to execute a write or to return an error.
-enum Verdict {
-    Go,
+enum WriteDecision {
+    Proceed,
     Fail(c_int),
 }
 
-fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> Verdict {
+fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> WriteDecision {
     let verdict = World::on_files(|world| {
         let Some(path) = world.disks().path_of(fd) else {
-            return Verdict::Go;
+            return WriteDecision::Proceed;
         };
         if !world.changes_disk(false) {
-            return Verdict::Fail(libc::EIO);
+            return WriteDecision::Fail(libc::EIO);
         }
         if let Some(errno) = world.disk_fault(&path, true) {
-            return Verdict::Fail(errno);
+            return WriteDecision::Fail(errno);
         }
         world.disks().before_write(fd, offset, length);
-        Verdict::Go
+        WriteDecision::Proceed
     });
-    verdict.unwrap_or(Verdict::Go)
+    verdict.unwrap_or(WriteDecision::Proceed)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn write(fd: RawFd, buffer: *const c_void, length: size_t) -> ssize_t {
     match before_write(fd, None, length as u64) {
         // SAFETY: the system call has the signature of this function.
-        Verdict::Go => unsafe { libc::syscall(libc::SYS_write, fd, buffer, length) as ssize_t },
-        Verdict::Fail(errno) => fail(errno) as ssize_t,
+        WriteDecision::Proceed => unsafe { libc::syscall(libc::SYS_write, fd, buffer, length) as ssize_t },
+        WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
 }
 
@@ -258,8 +258,8 @@ extern "C" fn writev(fd: RawFd, parts: *const iovec, count: c_int) -> ssize_t {
     let length: u64 = length.iter().map(|part| part.iov_len as u64).sum();
     match before_write(fd, None, length) {
         // SAFETY: the system call has the signature of this function.
-        Verdict::Go => unsafe { libc::syscall(libc::SYS_writev, fd, parts, count) as ssize_t },
-        Verdict::Fail(errno) => fail(errno) as ssize_t,
+        WriteDecision::Proceed => unsafe { libc::syscall(libc::SYS_writev, fd, parts, count) as ssize_t },
+        WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
 }
 
@@ -267,16 +267,16 @@ extern "C" fn writev(fd: RawFd, parts: *const iovec, count: c_int) -> ssize_t {
 extern "C" fn pwrite64(fd: RawFd, buffer: *const c_void, length: size_t, offset: off_t) -> ssize_t {
     match before_write(fd, u64::try_from(offset).ok(), length as u64) {
         // SAFETY: the system call has the signature of this function.
-        Verdict::Go => unsafe {
+        WriteDecision::Proceed => unsafe {
             libc::syscall(libc::SYS_pwrite64, fd, buffer, length, offset) as ssize_t
         },
-        Verdict::Fail(errno) => fail(errno) as ssize_t,
+        WriteDecision::Fail(errno) => fail(errno) as ssize_t,
     }
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(fd: RawFd, length: off_t) -> c_int {
-    let refused = World::on_files(|world| {
+    let rejected = World::on_files(|world| {
         let Some(path) = world.disks().path_of(fd) else {
             return false;
         };
@@ -288,7 +288,7 @@ extern "C" fn ftruncate64(fd: RawFd, length: off_t) -> c_int {
             .before_truncate(&path, u64::try_from(length).unwrap_or(0));
         false
     });
-    if refused == Some(true) {
+    if rejected == Some(true) {
         return fail(libc::EIO);
     }
     // SAFETY: the system call has the signature of this function.
@@ -408,7 +408,7 @@ extern "C" fn mkdir(path: *const c_char, mode: mode_t) -> c_int {
         }
         let result = make();
         if result == 0 {
-            world.disks().made(&path);
+            world.disks().dir_created(&path);
         }
         result
     });

@@ -1,4 +1,4 @@
-//! The work of the clients, done through the public interface of dfs-client, and the checks that they make meanwhile.
+//! The client workload, which uses the public API of dfs-client, and the checks that run during it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Dfs, Error, NewFile, NewNode, Options, RenameFlags};
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, backoff::Policy};
+use dfs_client::{Client, Error, NewFile, NewNode, Options, RenameFlags};
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, backoff::BackoffPolicy};
 use dfs_tests::{
-    history::{Answer, Call, Object, Operation},
+    history::{Outcome, Call, Object, Operation},
     rng::Rng,
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -31,31 +31,31 @@ const WORKERS: u64 = 2;
 
 /// State that all clients share, and that the run evaluates afterwards.
 #[derive(Default, Debug)]
-pub(crate) struct Shared {
-    inner: Mutex<Inner>,
+pub(crate) struct WorkloadState {
+    inner: Mutex<WorkloadRecords>,
     /// Tells the clients to stop.
     pub(crate) stop: AtomicBool,
     values: AtomicU64,
 }
 
 #[derive(Default, Debug)]
-pub(crate) struct Inner {
+pub(crate) struct WorkloadRecords {
     pub(crate) operations: Vec<Operation>,
     pub(crate) violations: Vec<String>,
-    /// Checksums of all contents that a client may have published.
+    /// Checksums of all contents that a client may have committed.
     contents: BTreeSet<u64>,
     /// Checksum of the content of each file that never changes, by inode.
     fixed: BTreeMap<u64, u64>,
     pub(crate) registers: Vec<u64>,
     pub(crate) directories: Vec<u64>,
     /// Directory in which each client creates new files.
-    workshops: BTreeMap<String, u64>,
+    staging_dirs: BTreeMap<String, u64>,
     pub(crate) reads: u64,
     pub(crate) failures: BTreeMap<String, u64>,
 }
 
-impl Shared {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
+impl WorkloadState {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, WorkloadRecords> {
         self.inner.lock()
     }
 
@@ -72,8 +72,8 @@ fn now() -> Ns {
     World::with(World::now).unwrap_or(0)
 }
 
-fn note(line: &str) {
-    World::with(|world| world.note(line));
+fn trace(line: &str) {
+    World::with(|world| world.trace_line(line));
 }
 
 /// Checksum that identifies a content. Empty content has the checksum 0, like a new register.
@@ -87,34 +87,35 @@ fn digest(bytes: &[u8]) -> u64 {
     ) | 1
 }
 
-/// Answer for an error code. It is definite if the operation cannot take effect any more, otherwise unknown.
-fn answer_of(code: ErrorCode) -> Answer {
+/// Maps an error code to an outcome: definite if the operation can no longer take effect, otherwise
+/// unknown.
+fn outcome_of(code: ErrorCode) -> Outcome {
     match code {
-        ErrorCode::NotFound => Answer::Missing,
-        ErrorCode::AlreadyExists => Answer::Exists,
-        _ => Answer::Unknown,
+        ErrorCode::NotFound => Outcome::Missing,
+        ErrorCode::AlreadyExists => Outcome::Exists,
+        _ => Outcome::Unknown,
     }
 }
 
 /// Connects to the cluster, with timeouts that suit the simulation.
-pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Dfs, Error> {
+pub(crate) async fn connect(meta: &[String], name: &str) -> Result<Client, Error> {
     let options = Options {
         description: name.to_owned(),
         deadline: Duration::from_secs(8),
         rpc_timeout: Duration::from_secs(2),
         connect_timeout: Duration::from_secs(1),
-        retry: Policy {
+        retry: BackoffPolicy {
             initial: Duration::from_millis(100),
             max: Duration::from_secs(1),
         },
         memory_bytes: 16 << 20,
         ..Options::new(meta.to_vec())
     };
-    Dfs::connect(options).await
+    Client::connect(options).await
 }
 
 /// Creates the files and directories that the clients use. No faults occur yet.
-pub(crate) async fn prepare(dfs: &Dfs, shared: &Shared, clients: &[String]) -> Result<(), Error> {
+pub(crate) async fn prepare(dfs: &Client, shared: &WorkloadState, clients: &[String]) -> Result<(), Error> {
     for index in 0..DIRECTORIES {
         let made = dfs
             .mkdir(InodeId::ROOT, format!("dir{index}").as_bytes(), 0o755, 0, 0)
@@ -131,7 +132,7 @@ pub(crate) async fn prepare(dfs: &Dfs, shared: &Shared, clients: &[String]) -> R
                 0,
             )
             .await?;
-        shared.lock().workshops.insert(client.clone(), made.ino.0);
+        shared.lock().staging_dirs.insert(client.clone(), made.ino.0);
     }
     for index in 0..REGISTERS {
         let name = format!("register{index}");
@@ -149,7 +150,7 @@ pub(crate) async fn prepare(dfs: &Dfs, shared: &Shared, clients: &[String]) -> R
 }
 
 /// Runs a client process.
-pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: Arc<Shared>) {
+pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: Arc<WorkloadState>) {
     let dfs = loop {
         match connect(&meta, &name).await {
             Ok(dfs) => break dfs,
@@ -159,10 +160,10 @@ pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: A
     };
     let mut workers = Vec::new();
     for worker in 0..WORKERS {
-        let client = Client {
+        let client = WorkloadClient {
             dfs: dfs.clone(),
             name: format!("{name}.{worker}"),
-            workshop: shared.lock().workshops[&name],
+            staging_dir: shared.lock().staging_dirs[&name],
             shared: shared.clone(),
             rng: Rng::new(seed, 100 + worker),
         };
@@ -178,15 +179,15 @@ pub(crate) async fn client(meta: Vec<String>, name: String, seed: u64, shared: A
     dfs.close().await;
 }
 
-struct Client {
-    dfs: Dfs,
+struct WorkloadClient {
+    dfs: Client,
     name: String,
-    workshop: u64,
-    shared: Arc<Shared>,
+    staging_dir: u64,
+    shared: Arc<WorkloadState>,
     rng: Rng,
 }
 
-impl Client {
+impl WorkloadClient {
     async fn work(mut self) {
         while !self.shared.stopped() {
             let pause = self.rng.range(5, 250);
@@ -199,7 +200,7 @@ impl Client {
                 7 => self.rename().await,
                 8 => self.make().await,
                 9 => self.list().await,
-                _ => self.look_up().await,
+                _ => self.lookup().await,
             }
         }
     }
@@ -220,28 +221,29 @@ impl Client {
         bytes
     }
 
-    fn record(&self, object: Object, call: Call, called: Ns, answer: Answer) {
+    fn record(&self, object: Object, call: Call, called: Ns, outcome: Outcome) {
         let operation = Operation {
             object,
             call,
             called,
             returned: now(),
-            answer,
+            outcome,
             client: self.name.clone(),
         };
-        note(&operation.to_string());
+        trace(&operation.to_string());
         self.shared.lock().operations.push(operation);
     }
 
-    /// Records that a change is about to be requested. Its result is initially unknown: if the client dies before the
-    /// answer arrives, the change may have taken effect nevertheless. Returns the argument for [`Client::end`].
+    /// Records that a mutation is about to be sent. Its outcome is initially unknown: if the client
+    /// dies before the response arrives, the mutation may still have taken effect. Returns the
+    /// argument for [`WorkloadClient::end`].
     fn begin(&self, object: Object, call: Call) -> usize {
         let operation = Operation {
             object,
             call,
             called: now(),
             returned: Ns::MAX,
-            answer: Answer::Unknown,
+            outcome: Outcome::Unknown,
             client: self.name.clone(),
         };
         let operations = &mut self.shared.lock().operations;
@@ -250,11 +252,11 @@ impl Client {
     }
 
     /// Records the result of a change.
-    fn end(&self, begun: usize, answer: Answer) {
+    fn end(&self, begun: usize, outcome: Outcome) {
         let operation = &mut self.shared.lock().operations[begun];
         operation.returned = now();
-        operation.answer = answer;
-        note(&operation.to_string());
+        operation.outcome = outcome;
+        trace(&operation.to_string());
     }
 
     fn failed(&self, what: &str, error: &Error) {
@@ -265,7 +267,7 @@ impl Client {
             .entry(format!("{what}: {:?}", error.code))
             .or_default() += 1;
         if World::with(World::keeps_lines) == Some(true) {
-            note(&format!(
+            trace(&format!(
                 "{} {what} failed: {} {:?}",
                 self.name, error.message, error.tried
             ));
@@ -297,45 +299,45 @@ impl Client {
             return self.failed("write", &error);
         }
         let begun = self.begin(Object::Register(index as u32), Call::Write { value });
-        let published = if self.rng.once_in(2) {
-            writer.publish(SetAttr::default()).await
+        let committed = if self.rng.once_in(2) {
+            writer.commit(SetAttr::default()).await
         } else {
-            writer.publish_and_finish(SetAttr::default()).await
+            writer.commit_and_finish(SetAttr::default()).await
         };
-        let answer = match published {
-            Ok(_) => Answer::Done,
+        let outcome = match committed {
+            Ok(_) => Outcome::Done,
             Err(error) => {
                 self.failed("publish", &error);
-                Answer::Unknown
+                Outcome::Unknown
             }
         };
-        self.end(begun, answer);
+        self.end(begun, outcome);
     }
 
     async fn read_register(&mut self) {
         let index = self.rng.below(u64::from(REGISTERS));
         let ino = InodeId(self.shared.lock().registers[index as usize]);
         let called = now();
-        let answer = match self.content(ino).await {
+        let outcome = match self.content(ino).await {
             Ok((value, opened)) => {
                 let operation = Operation {
                     object: Object::Register(index as u32),
                     call: Call::Read,
                     called,
                     returned: opened,
-                    answer: Answer::Value(value),
+                    outcome: Outcome::Value(value),
                     client: self.name.clone(),
                 };
-                note(&operation.to_string());
+                trace(&operation.to_string());
                 self.shared.lock().operations.push(operation);
                 return;
             }
             Err(error) => error,
         };
-        self.failed("read", &answer);
-        if answer.code == ErrorCode::NotFound {
+        self.failed("read", &outcome);
+        if outcome.code == ErrorCode::NotFound {
             self.shared.violation(format!(
-                "{} finds register {index} missing: {answer}",
+                "{} finds register {index} missing: {outcome}",
                 self.name
             ));
         }
@@ -353,7 +355,8 @@ impl Client {
         if bytes.len() != length || (value != 0 && !shared.contents.contains(&value)) {
             let name = &self.name;
             shared.violations.push(format!(
-                "{name} read {} of {length} bytes of inode {ino} that nobody wrote, at {opened}",
+                "{name} read {} of {length} bytes of inode {ino} that no client wrote, at \
+                 {opened}",
                 bytes.len()
             ));
         }
@@ -372,18 +375,18 @@ impl Client {
         };
         let created = self
             .dfs
-            .create(InodeId(self.workshop), name.as_bytes(), file)
+            .create(InodeId(self.staging_dir), name.as_bytes(), file)
             .await?;
         self.shared
             .lock()
             .fixed
             .insert(created.attr.ino.0, digest(&bytes));
         let writer = self.dfs.open_new_writer(&created).await?;
-        // Writes in pieces, as programs do.
+        // Write in pieces, as applications do.
         let middle = self.rng.below(bytes.len() as u64) as usize;
         writer.write_at(0, &bytes[..middle]).await?;
         writer.write_at(middle as u64, &bytes[middle..]).await?;
-        let attr = writer.publish_and_finish(SetAttr::default()).await?;
+        let attr = writer.commit_and_finish(SetAttr::default()).await?;
         Ok((name.into_bytes(), attr))
     }
 
@@ -404,39 +407,39 @@ impl Client {
         let renamed = self
             .dfs
             .rename(
-                InodeId(self.workshop),
+                InodeId(self.staging_dir),
                 &new,
                 dir,
                 &[b'a' + name],
                 RenameFlags::default(),
             )
             .await;
-        let answer = match renamed {
-            Ok(()) => Answer::Done,
+        let outcome = match renamed {
+            Ok(()) => Outcome::Done,
             Err(error) => {
                 self.failed("put", &error);
                 if error.code == ErrorCode::NotFound {
                     self.shared
                         .violation(format!("{}: a new file is missing: {error}", self.name));
                 }
-                Answer::Unknown
+                Outcome::Unknown
             }
         };
-        self.end(begun, answer);
+        self.end(begun, outcome);
     }
 
     async fn unlink(&mut self) {
         let (object, dir) = self.directory();
         let name = self.name();
         let begun = self.begin(object, Call::Unlink { name });
-        let answer = match self.dfs.unlink(dir, &[b'a' + name]).await {
-            Ok(_) => Answer::Done,
+        let outcome = match self.dfs.unlink(dir, &[b'a' + name]).await {
+            Ok(_) => Outcome::Done,
             Err(error) => {
                 self.failed("unlink", &error);
-                answer_of(error.code)
+                outcome_of(error.code)
             }
         };
-        self.end(begun, answer);
+        self.end(begun, outcome);
     }
 
     async fn rename(&mut self) {
@@ -458,18 +461,18 @@ impl Client {
             no_replace,
             exchange,
         };
-        let answer = match self
+        let outcome = match self
             .dfs
             .rename(dir, &[b'a' + from], dir, &[b'a' + to], flags)
             .await
         {
-            Ok(()) => Answer::Done,
+            Ok(()) => Outcome::Done,
             Err(error) => {
                 self.failed("rename", &error);
-                answer_of(error.code)
+                outcome_of(error.code)
             }
         };
-        self.end(begun, answer);
+        self.end(begun, outcome);
     }
 
     async fn make(&mut self) {
@@ -483,17 +486,17 @@ impl Client {
             rdev: 0,
         };
         let begun = self.begin(object, Call::Make { name });
-        let answer = match self.dfs.mknod(dir, &[b'a' + name], node).await {
+        let outcome = match self.dfs.mknod(dir, &[b'a' + name], node).await {
             Ok(attr) => {
                 self.shared.lock().fixed.insert(attr.ino.0, 0);
-                Answer::Made(attr.ino.0)
+                Outcome::Made(attr.ino.0)
             }
             Err(error) => {
                 self.failed("make", &error);
-                answer_of(error.code)
+                outcome_of(error.code)
             }
         };
-        self.end(begun, answer);
+        self.end(begun, outcome);
     }
 
     async fn list(&mut self) {
@@ -506,13 +509,13 @@ impl Client {
                     .iter()
                     .map(|e| (e.name.first().map_or(0, |c| c - b'a'), e.ino.0))
                     .collect();
-                self.record(object, Call::List, called, Answer::Names(names));
+                self.record(object, Call::List, called, Outcome::Names(names));
             }
             Err(error) => self.failed("list", &error),
         }
     }
 
-    async fn look_up(&mut self) {
+    async fn lookup(&mut self) {
         let (object, dir) = self.directory();
         let name = self.name();
         let called = now();
@@ -521,7 +524,7 @@ impl Client {
             Err(error) => {
                 self.failed("look up", &error);
                 if error.code == ErrorCode::NotFound {
-                    self.record(object, Call::Lookup { name }, called, Answer::Missing);
+                    self.record(object, Call::Lookup { name }, called, Outcome::Missing);
                 }
                 return;
             }
@@ -530,7 +533,7 @@ impl Client {
             object,
             Call::Lookup { name },
             called,
-            Answer::Found(attr.ino.0),
+            Outcome::Found(attr.ino.0),
         );
         match self.content(attr.ino).await {
             Ok((value, _)) => self.check_fixed(attr.ino, value),
@@ -552,12 +555,12 @@ impl Client {
 }
 
 /// Reads everything once more after the recovery. Any failure counts.
-pub(crate) async fn audit(meta: &[String], shared: &Arc<Shared>) -> Result<(), Error> {
+pub(crate) async fn audit(meta: &[String], shared: &Arc<WorkloadState>) -> Result<(), Error> {
     let dfs = connect(meta, "auditor").await?;
-    let client = Client {
+    let client = WorkloadClient {
         dfs: dfs.clone(),
         name: "auditor".into(),
-        workshop: 0,
+        staging_dir: 0,
         shared: shared.clone(),
         rng: Rng::new(0, 0),
     };
@@ -569,7 +572,7 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<Shared>) -> Result<(), E
             Object::Register(index),
             Call::Read,
             called,
-            Answer::Value(value),
+            Outcome::Value(value),
         );
     }
     for index in 0..DIRECTORIES {
@@ -585,15 +588,15 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<Shared>) -> Result<(), E
             Object::Directory(index),
             Call::List,
             called,
-            Answer::Names(names),
+            Outcome::Names(names),
         );
         for entry in page.entries {
             let (value, _) = client.content(entry.ino).await?;
             client.check_fixed(entry.ino, value);
         }
     }
-    let workshops: Vec<u64> = shared.lock().workshops.values().copied().collect();
-    for dir in workshops {
+    let staging_dirs: Vec<u64> = shared.lock().staging_dirs.values().copied().collect();
+    for dir in staging_dirs {
         for entry in dfs.readdir(InodeId(dir), b"", 4096, false).await?.entries {
             let (value, _) = client.content(entry.ino).await?;
             client.check_fixed(entry.ino, value);
@@ -604,13 +607,14 @@ pub(crate) async fn audit(meta: &[String], shared: &Arc<Shared>) -> Result<(), E
     Ok(())
 }
 
-/// Checks that an open version keeps its content after it was replaced, for longer than the grace time of garbage.
-async fn pinned_versions_stay(dfs: &Dfs, shared: &Arc<Shared>) -> Result<(), Error> {
+/// Checks that an open version stays readable after it was replaced, for longer than the GC grace
+/// period.
+async fn pinned_versions_stay(dfs: &Client, shared: &Arc<WorkloadState>) -> Result<(), Error> {
     let ino = InodeId(shared.lock().registers[0]);
     let write = async |bytes: &[u8]| {
         let writer = dfs.open_writer(ino, true).await?;
         writer.write_at(0, bytes).await?;
-        writer.publish_and_finish(SetAttr::default()).await
+        writer.commit_and_finish(SetAttr::default()).await
     };
     let old = vec![0x5a; 3000];
     write(&old).await?;

@@ -78,14 +78,14 @@ pub(crate) enum DiskFault {
     Broken,
 }
 
-/// Scheduled death of a process, just before one of its next changes of its disk.
+/// A scheduled crash of a process, just before one of its next disk operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Death {
-    /// Number of changes that are still made.
+pub(crate) struct ScheduledCrash {
+    /// Number of disk operations that still succeed.
     pub(crate) after: u32,
-    /// Count only syncs of directories. At these moments, a file has a new name or lost its name, and a crash may still
-    /// undo this.
-    pub(crate) of_names: bool,
+    /// Count only directory syncs. At these points a directory entry has changed, and a power
+    /// failure can still undo the change.
+    pub(crate) dir_syncs_only: bool,
     /// Whether the machine loses power too.
     pub(crate) power: bool,
 }
@@ -107,11 +107,11 @@ pub(crate) struct Machine {
     /// Typical duration of a disk operation.
     pub(crate) disk_ns: Ns,
     /// Injected defect: syncs have no effect.
-    pub(crate) lies_about_sync: bool,
+    pub(crate) drops_syncs: bool,
     /// Scheduled death of its process.
-    pub(crate) death: Option<Death>,
-    /// Death of its process that has not been handled yet.
-    pub(crate) fallen: Option<Death>,
+    pub(crate) crash: Option<ScheduledCrash>,
+    /// A crash that has happened and has not been handled yet.
+    pub(crate) crashed: Option<ScheduledCrash>,
 }
 
 /// The complete state of a run.
@@ -137,7 +137,7 @@ pub(crate) struct World {
     pub(crate) panics: RefCell<Vec<String>>,
 }
 
-/// Everything that happened, as a checksum and optionally as text.
+/// The trace of a run, as a checksum and optionally as text.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Runs `f` while this world controls the thread.
-    pub(crate) fn rule<R>(&self, f: impl FnOnce(&Self) -> R) -> R {
+    pub(crate) fn enter<R>(&self, f: impl FnOnce(&Self) -> R) -> R {
         struct Reset;
         impl Drop for Reset {
             fn drop(&mut self) {
@@ -285,18 +285,18 @@ impl World {
             return true;
         };
         let mut machine = self.machine(node);
-        let Some(death) = machine
-            .death
+        let Some(crash) = machine
+            .crash
             .as_mut()
-            .filter(|death| syncs_names || !death.of_names)
+            .filter(|crash| syncs_names || !crash.dir_syncs_only)
         else {
             return true;
         };
-        if death.after > 0 {
-            death.after -= 1;
+        if crash.after > 0 {
+            crash.after -= 1;
             return true;
         }
-        machine.fallen = machine.death.take();
+        machine.crashed = machine.crash.take();
         self.dying.set(true);
         false
     }
@@ -324,7 +324,7 @@ impl World {
 
     pub(crate) fn ignores_sync(&self, path: &Path) -> bool {
         self.machine_of(path)
-            .is_some_and(|machine| machine.lies_about_sync)
+            .is_some_and(|machine| machine.drops_syncs)
     }
 
     fn machine_of(&self, path: &Path) -> Option<RefMut<'_, Machine>> {
@@ -352,9 +352,9 @@ impl World {
             wall_offset_ns,
             disk_fault: DiskFault::None,
             disk_ns: MS / 2,
-            lies_about_sync: false,
-            death: None,
-            fallen: None,
+            drops_syncs: false,
+            crash: None,
+            crashed: None,
         });
         machines.len() - 1
     }
@@ -369,7 +369,7 @@ impl World {
 
     /// Starts a process on a machine.
     pub(crate) fn boot(&self, node: NodeIndex, main: impl Future<Output = ()> + Send + 'static) {
-        assert!(!self.is_up(node), "one process a machine");
+        assert!(!self.is_up(node), "a machine runs only one process");
         self.current.set(Some(node));
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -391,13 +391,13 @@ impl World {
             machine.wake_at = None;
             machine.paused_until = None;
             machine.runnable = false;
-            machine.death = None;
+            machine.crash = None;
             machine.generation += 1;
             machine.runtime.take()
         };
         let Some(runtime) = runtime else { return };
         let name = self.machine(node).name.clone();
-        self.disks().outlive(&name);
+        self.disks().mark_inherited(&name);
         self.net().node_dies(self, node, power);
         self.dying.set(true);
         self.current.set(Some(node));
@@ -489,7 +489,7 @@ impl World {
             spins += 1;
             assert!(
                 spins < SPIN_MAX,
-                "something runs for ever without time passing"
+                "livelock: tasks keep running while virtual time stands still"
             );
         }
     }
@@ -505,7 +505,7 @@ impl World {
                 machine.drift_ppm,
             )
         };
-        let runtime = runtime.expect("only called for what is up");
+        let runtime = runtime.expect("only running machines are scheduled");
         self.turns.set(self.turns.get() + 1);
         self.current.set(Some(node));
         self.idle.set(None);
@@ -515,7 +515,7 @@ impl World {
         let mut machine = self.machine(node);
         machine.runtime = Some(runtime);
         if self.dying.replace(false) {
-            let power = machine.fallen.is_some_and(|death| death.power);
+            let power = machine.crashed.is_some_and(|crash| crash.power);
             drop(machine);
             self.kill(node, power);
             return;
@@ -537,7 +537,7 @@ impl World {
     }
 
     /// Adds a line to the trace.
-    pub(crate) fn note(&self, line: &str) {
+    pub(crate) fn trace_line(&self, line: &str) {
         self.trace.borrow_mut().add(self.now(), line);
     }
 

@@ -41,18 +41,18 @@ fn a_seed_repeats_exactly() {
 }
 
 #[test]
-fn promises_hold_under_faults() {
+fn guarantees_hold_under_faults() {
     let output = sim(&["10", "--from", "1000", "--verbose"]);
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// Defects that these seeds found:
-/// - 50001, 50034, 50074, 50096: A bad copy stayed on its disk forever. It was not recorded, because its chunk was
-///   garbage or the order to delete it was lost with a leader.
-/// - 50007, 50020: A client was killed while it waited for an answer. Its change took effect, but the test had not
-///   recorded it.
-/// - 920121, 930039: A metadata node could not start because it had purged its log. It had died between naming a
-///   snapshot and syncing the directory, or while reading a snapshot that it had received.
+/// Bugs that these seeds found:
+/// - 50001, 50034, 50074, 50096: A corrupt replica stayed on disk forever. It was not recorded,
+///   because its chunk was garbage or the delete command was lost in a failover.
+/// - 50007, 50020: A client was killed while it waited for a response. Its mutation took effect,
+///   but the test had not recorded it.
+/// - 920121, 930039: A metadata node could not start because it had purged its log. It had crashed
+///   between renaming a snapshot and syncing the directory, or while reading a received snapshot.
 #[test]
 fn seeds_that_once_failed() {
     for seed in [
@@ -65,19 +65,19 @@ fn seeds_that_once_failed() {
 
 /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this test was written. The
 /// rarest defect shows in two of a hundred seeds.
-fn is_found(defect: &str, first: u32) {
+fn assert_detected(defect: &str, first: u32) {
     // A failure of the simulation itself, or a panic, says nothing about its checks.
-    let is_broken_promise =
+    let is_violation =
         |line: &str| line.contains("VIOLATION: ") && !line.contains("VIOLATION: panic");
     let batch = |from: u32| {
         let output = sim(&["4", "--from", &from.to_string(), "--defect", defect]);
-        let is_found = text(&output).lines().any(is_broken_promise);
+        let assert_detected = text(&output).lines().any(is_violation);
         assert_eq!(
             output.status.code(),
-            Some(if is_found { 3 } else { 0 }),
+            Some(if assert_detected { 3 } else { 0 }),
             "{output:?}"
         );
-        is_found
+        assert_detected
     };
     assert!(
         (first..first + 400).step_by(4).any(batch),
@@ -86,36 +86,36 @@ fn is_found(defect: &str, first: u32) {
 }
 
 #[test]
-fn chunks_acknowledged_before_they_are_on_disk_are_noticed() {
-    is_found("chunks-not-synced", 3);
+fn detects_unsynced_chunks() {
+    assert_detected("chunks-not-synced", 3);
 }
 
 #[test]
-fn entries_and_votes_acknowledged_before_they_are_on_disk_are_noticed() {
-    is_found("log-not-synced", 1);
+fn detects_unsynced_log() {
+    assert_detected("log-not-synced", 1);
 }
 
 #[test]
-fn names_that_a_dead_process_left_unsynced_are_noticed() {
-    is_found("names-not-synced", 19);
+fn detects_unsynced_directory_entries() {
+    assert_detected("names-not-synced", 19);
 }
 
 #[test]
-fn a_quorum_of_one_is_noticed() {
-    is_found("quorum-of-one", 17);
+fn detects_write_quorum_of_one() {
+    assert_detected("quorum-of-one", 17);
 }
 
 #[test]
-fn stale_reads_after_the_lease_are_noticed() {
-    is_found("slow-clock", 2);
+fn detects_stale_reads_after_lease_expiry() {
+    assert_detected("slow-clock", 2);
 }
 
 #[test]
-fn a_repair_that_never_ends_is_noticed() {
-    is_found("jobs-not-leased", 17);
+fn detects_stuck_repair() {
+    assert_detected("jobs-not-leased", 17);
 }
 
 #[test]
-fn chunks_that_stay_although_no_file_lists_them_are_noticed() {
-    is_found("orphans-kept", 1);
+fn detects_leaked_orphan_chunks() {
+    assert_detected("orphans-kept", 1);
 }

@@ -1,9 +1,11 @@
-//! `dfs-bench`: runs the same workload on any directory and prints tables of the results. Used by scripts/bench.sh.
+//! `dfs-bench`: runs the same workload on any directory and prints tables of the results. Used by
+//! scripts/bench.sh.
 //!
-//! `dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke]` prints one line of JSON for each
-//! figure: the median of three runs, and the CPU time that the processes named by `--procs` spent in it. "Cold" means
-//! that the page cache was dropped and the remount command was run. `dfs-bench table FILE...` prints a Markdown table
-//! with one column for each file, in the given order.
+//! `dfs-bench run --name NAME --dir DIR [--procs A,B] [--remount CMD] [--smoke]` prints one line of
+//! JSON for each measurement: the median of three runs, and the CPU time that the processes named
+//! by `--procs` spent in it. "Cold" means that the page cache was dropped and the remount command
+//! was run. `dfs-bench table FILE...` prints a Markdown table with one column for each file, in the
+//! given order.
 
 use std::{
     collections::HashMap,
@@ -34,7 +36,7 @@ struct Settings {
 }
 
 /// One result: the amount of work, its unit, and the time it took.
-struct Figure {
+struct Measurement {
     test: &'static str,
     unit: &'static str,
     amount: f64,
@@ -135,7 +137,7 @@ impl Settings {
         amount: usize,
         is_data: bool,
         work: impl FnOnce() -> Result<()>,
-    ) -> Result<Figure> {
+    ) -> Result<Measurement> {
         let before = cpu(&self.procs);
         let begun = Instant::now();
         work().with_context(|| test.to_owned())?;
@@ -147,7 +149,7 @@ impl Settings {
             amount as f64
         };
         let gigabytes = is_data.then_some(amount / 1e3);
-        Ok(Figure {
+        Ok(Measurement {
             test,
             unit,
             amount,
@@ -168,23 +170,23 @@ impl Settings {
 
 fn run(settings: &Settings) -> Result<()> {
     let root = settings.dir.join("bench");
-    let mut all: Vec<Vec<Figure>> = Vec::new();
+    let mut all: Vec<Vec<Measurement>> = Vec::new();
     for round in 0..RUNS {
         let dir = root.join(format!("run-{round}"));
         fs::create_dir_all(&dir)?;
-        let mut figures = small(settings, &dir)?;
-        figures.extend(list(settings, &dir)?);
-        figures.extend(large(settings, &dir)?);
-        all.push(figures);
+        let mut measurements = small(settings, &dir)?;
+        measurements.extend(list(settings, &dir)?);
+        measurements.extend(large(settings, &dir)?);
+        all.push(measurements);
     }
     fs::remove_dir_all(&root)?;
     for at in 0..all[0].len() {
-        report(settings, all.iter().map(|figures| &figures[at]).collect());
+        report(settings, all.iter().map(|measurements| &measurements[at]).collect());
     }
     Ok(())
 }
 
-fn report(settings: &Settings, mut runs: Vec<&Figure>) {
+fn report(settings: &Settings, mut runs: Vec<&Measurement>) {
     runs.sort_by_key(|run| run.wall);
     let median = runs[runs.len() / 2];
     let rate = median.amount / median.wall.as_secs_f64();
@@ -196,7 +198,7 @@ fn report(settings: &Settings, mut runs: Vec<&Figure>) {
     println!("{line}");
 }
 
-fn large(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
+fn large(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let size = settings.size_mib * MIB;
     let noise = files::noise(7, 64 * MIB);
     let path = dir.join("large");
@@ -259,9 +261,9 @@ fn each(
     failed.into_inner().map_or(Ok(()), Err)
 }
 
-fn small(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
+fn small(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let bytes = files::noise(1, 4096);
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     for (threads, create, read) in [
         (
             1,
@@ -279,21 +281,21 @@ fn small(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
         let paths: Vec<_> = (0..settings.small_files)
             .map(|i| sub.join(format!("file-{i:06}")))
             .collect();
-        figures.push(settings.measure(create, "files/s", paths.len(), false, || {
+        measurements.push(settings.measure(create, "files/s", paths.len(), false, || {
             each(threads, &paths, |path| Ok(files::write(path, &bytes)?))
         })?);
         settings.cold()?;
-        figures.push(settings.measure(read, "files/s", paths.len(), false, || {
+        measurements.push(settings.measure(read, "files/s", paths.len(), false, || {
             each(threads, &paths, |path| {
                 ensure!(fs::read(path)?.len() == 4096, "{}", path.display());
                 Ok(())
             })
         })?);
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
-fn list(settings: &Settings, dir: &Path) -> Result<Vec<Figure>> {
+fn list(settings: &Settings, dir: &Path) -> Result<Vec<Measurement>> {
     let sub = dir.join("list");
     fs::create_dir(&sub)?;
     let paths: Vec<_> = (0..settings.entries)
@@ -403,9 +405,9 @@ fn row(label: &str, unit: &str, field: &str, own: &Results, others: &[Results]) 
         .rsplit_once("daemons, ")
         .map_or(label, |(_, test)| test);
     let value = |results: &Results| results.1.get(test).and_then(|value| value[field].as_f64());
-    let number = |figure: Option<f64>| match figure {
-        Some(figure) if figure >= 100.0 => format!("{figure:.0}"),
-        Some(figure) if figure > 0.0 => format!("{figure:.2}"),
+    let number = |measurement: Option<f64>| match measurement {
+        Some(measurement) if measurement >= 100.0 => format!("{measurement:.0}"),
+        Some(measurement) if measurement > 0.0 => format!("{measurement:.2}"),
         _ => "-".to_owned(),
     };
     let mine = value(own);

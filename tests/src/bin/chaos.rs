@@ -7,10 +7,10 @@ use std::{
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use dfs_tests::chaos::{self, Report, Settings, worker};
+use dfs_tests::chaos::{self, ChaosReport, ChaosSettings, worker};
 
-/// Runs clusters of real processes while processes are killed and stopped, ways are cut, disks are filled and data is
-/// damaged.
+/// Runs real clusters while processes are killed and paused, the network is partitioned, disks fill
+/// up and data is corrupted.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -19,29 +19,29 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs for some minutes
+    /// Run for a number of minutes
     Run {
-        /// Minutes; a round that has begun is played to its end
+        /// Minutes; a round that has started runs to completion
         minutes: f64,
-        /// The schedule of the first round follows from this number, that of the next from the next number
+        /// Seed of the first round's fault schedule; each further round adds 1
         #[arg(long)]
         seed: Option<u64>,
         /// Seconds of faults in a round
         #[arg(long, default_value_t = 45)]
         round: u64,
-        /// Rounds on one cluster before a new one is made
+        /// Rounds per cluster
         #[arg(long, default_value_t = 4)]
         rounds: u64,
         /// Do not print each fault
         #[arg(long)]
         quiet: bool,
     },
-    /// Uses the mounts as programs do; started by `run`
+    /// Generate load on the mounts; started by `run`
     #[command(hide = true)]
-    Worker(worker::Task),
+    Worker(worker::WorkerArgs),
 }
 
-/// Exit code if a promise was broken. Errors of this program itself use 1.
+/// Exit code if a guarantee was violated. Errors of the harness itself use 1.
 const VIOLATED: u8 = 3;
 
 fn main() -> Result<ExitCode> {
@@ -55,7 +55,7 @@ fn main() -> Result<ExitCode> {
             quiet,
         } => {
             let seed = seed.unwrap_or_else(new_seed);
-            let settings = Settings {
+            let settings = ChaosSettings {
                 seed,
                 rounds,
                 round: Duration::from_secs(round),
@@ -72,9 +72,9 @@ fn new_seed() -> u64 {
     chaos::journal::now() / 1_000_000 % 1_000_000
 }
 
-fn run(minutes: f64, mut settings: Settings) -> Result<ExitCode> {
+fn run(minutes: f64, mut settings: ChaosSettings) -> Result<ExitCode> {
     let begun = Instant::now();
-    let mut total = Report::default();
+    let mut total = ChaosReport::default();
     let first = settings.seed;
     let max = Duration::from_secs_f64(minutes.max(0.0) * 60.0);
     println!("seed {first}");
@@ -92,7 +92,7 @@ fn run(minutes: f64, mut settings: Settings) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "the same schedule again: scripts/chaos.sh 1 --seed {} --rounds 1",
+        "reproduce the schedule with: scripts/chaos.sh 1 --seed {} --rounds 1",
         first + total.rounds.max(1) - 1
     );
     Ok(ExitCode::from(VIOLATED))

@@ -10,11 +10,11 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    journal::{self, Line, TreeState, now},
+    journal::{self, JournalRecord, TreeState, now},
     register, tree,
     worker::{MountDir, Worker},
 };
-use crate::history::{Answer, Call, Object};
+use crate::history::{Outcome, Call, Object};
 
 pub(super) fn work(mut worker: Worker) -> Result<()> {
     for mount in worker.task.mounts.clone() {
@@ -68,7 +68,7 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
             Some(value) => Some(value),
             None => {
                 let text = format!(
-                    "{object:?} {call:?}: {} bytes that nobody wrote, when all is well",
+                    "{object:?} {call:?}: {} bytes that no worker wrote, after recovery",
                     bytes.len()
                 );
                 return Ok(worker.journal.violation(text)?);
@@ -76,21 +76,21 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => {
-            let text = format!("{object:?} {call:?}: {error}, when all is well");
+            let text = format!("{object:?} {call:?}: {error}, after recovery");
             return Ok(worker.journal.violation(text)?);
         }
     };
     let answer = match (&call, value) {
-        (Call::Read, value) => Answer::Value(value.unwrap_or(0)),
-        (_, Some(value)) => Answer::Found(value),
-        (_, None) => Answer::Missing,
+        (Call::Read, value) => Outcome::Value(value.unwrap_or(0)),
+        (_, Some(value)) => Outcome::Found(value),
+        (_, None) => Outcome::Missing,
     };
-    worker.journal.add(&Line::Called {
+    worker.journal.add(&JournalRecord::Called {
         object,
         call,
         at: called,
     })?;
-    Ok(worker.journal.add(&Line::Returned { answer, at: now() })?)
+    Ok(worker.journal.add(&JournalRecord::Returned { answer, at: now() })?)
 }
 
 /// The last known state of each tree, from the journals of the workers.
@@ -108,7 +108,7 @@ pub(super) fn tree_states(state: &std::path::Path) -> Result<BTreeMap<u64, (Path
             continue;
         }
         for line in journal::read(&path)? {
-            if let Line::Tree {
+            if let JournalRecord::Tree {
                 number,
                 manifest,
                 state,
@@ -124,8 +124,8 @@ pub(super) fn tree_states(state: &std::path::Path) -> Result<BTreeMap<u64, (Path
 fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
     for (number, (manifest, state)) in tree_states(&worker.task.state)? {
         let wrong = match state {
-            TreeState::Unsure => None,
-            TreeState::Gone(name) => {
+            TreeState::Unknown => None,
+            TreeState::Removed(name) => {
                 let found = fs::symlink_metadata(mount.join(&format!("{}/{name}", tree::ROOT)));
                 match found {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -133,7 +133,7 @@ fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
                     Ok(_) => Some(format!("{name} is there, although it was removed")),
                 }
             }
-            TreeState::Whole(name) => {
+            TreeState::Complete(name) => {
                 tree::audit(worker, mount, &name, &manifest)?.map(|what| format!("{name}: {what}"))
             }
             TreeState::Either(from, to) => {
@@ -151,7 +151,7 @@ fn trees(worker: &mut Worker, mount: &MountDir) -> Result<()> {
         if let Some(what) = wrong {
             worker
                 .journal
-                .violation(format!("tree {number:x}: {what}, when all is well"))?;
+                .violation(format!("tree {number:x}: {what}, after recovery"))?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Damages the files on the disks of nodes behind their backs.
+//! Corrupts files in the data directories of nodes.
 
 use std::{
     fs::{self, File},

@@ -10,12 +10,12 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Answer, Call, Ns, Object, Operation};
+use crate::history::{Outcome, Call, Ns, Object, Operation};
 
 /// A line of the journal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Line {
-    /// Begin of an operation on a small object.
+pub enum JournalRecord {
+    /// Invocation of an operation on a small object.
     Called {
         /// The object.
         object: Object,
@@ -27,8 +27,8 @@ pub enum Line {
     /// End of the operation.
     Returned {
         /// The result.
-        answer: Answer,
-        /// Time of the answer. For a read, the time at which the version to read was chosen.
+        answer: Outcome,
+        /// Time of the response. For a read, the time at which the version to read was chosen.
         at: Ns,
     },
     /// New state of a tree.
@@ -45,9 +45,9 @@ pub enum Line {
         /// Name of the step.
         what: String,
         /// Whether the program of the step succeeded.
-        well: bool,
+        succeeded: bool,
     },
-    /// A promise was broken.
+    /// A guarantee was violated.
     Violation(String),
 }
 
@@ -55,13 +55,13 @@ pub enum Line {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TreeState {
     /// Acknowledged and complete under this name.
-    Whole(String),
+    Complete(String),
     /// Acknowledged and complete under one of these names.
     Either(String, String),
     /// The removal from this name was acknowledged.
-    Gone(String),
+    Removed(String),
     /// Unknown, because a program failed midway.
-    Unsure,
+    Unknown,
 }
 
 /// A journal open for writing.
@@ -86,18 +86,18 @@ impl Journal {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn add(&mut self, line: &Line) -> io::Result<()> {
+    pub fn add(&mut self, line: &JournalRecord) -> io::Result<()> {
         let mut text = serde_json::to_vec(line)?;
         text.push(b'\n');
         self.file.write_all(&text)
     }
 
-    /// Appends a broken promise with the current time.
+    /// Appends a violation with the current time.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn violation(&mut self, text: String) -> io::Result<()> {
-        self.add(&Line::Violation(format!(
+        self.add(&JournalRecord::Violation(format!(
             "{text} (at {:.3} s)",
             now() as f64 / 1e9
         )))
@@ -120,7 +120,7 @@ pub fn now() -> Ns {
 ///
 /// # Errors
 /// The file cannot be read, or contains an invalid line.
-pub fn read(path: &Path) -> Result<Vec<Line>> {
+pub fn read(path: &Path) -> Result<Vec<JournalRecord>> {
     let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     whole
@@ -133,25 +133,25 @@ pub fn read(path: &Path) -> Result<Vec<Line>> {
 
 /// The operations of a journal. An operation without an end has an unknown result.
 #[must_use]
-pub fn operations(client: &str, lines: &[Line]) -> Vec<Operation> {
+pub fn operations(client: &str, lines: &[JournalRecord]) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
     for line in lines {
         match line {
-            Line::Called { object, call, at } => operations.push(Operation {
+            JournalRecord::Called { object, call, at } => operations.push(Operation {
                 object: *object,
                 call: call.clone(),
                 called: *at,
                 returned: Ns::MAX,
-                answer: Answer::Unknown,
+                outcome: Outcome::Unknown,
                 client: client.to_owned(),
             }),
-            Line::Returned { answer, at } => {
+            JournalRecord::Returned { answer, at } => {
                 if let Some(last) = operations.last_mut() {
                     last.returned = *at;
-                    last.answer = answer.clone();
+                    last.outcome = answer.clone();
                 }
             }
-            Line::Tree { .. } | Line::Step { .. } | Line::Violation(_) => {}
+            JournalRecord::Tree { .. } | JournalRecord::Step { .. } | JournalRecord::Violation(_) => {}
         }
     }
     operations
@@ -167,16 +167,16 @@ mod tests {
         let path = dir.path().join("journal");
         let mut journal = Journal::open(&path)?;
         let object = Object::Directory(3);
-        journal.add(&Line::Called {
+        journal.add(&JournalRecord::Called {
             object,
             call: Call::Put { name: 1, ino: 7 },
             at: 10,
         })?;
-        journal.add(&Line::Returned {
-            answer: Answer::Done,
+        journal.add(&JournalRecord::Returned {
+            answer: Outcome::Done,
             at: 20,
         })?;
-        journal.add(&Line::Called {
+        journal.add(&JournalRecord::Called {
             object,
             call: Call::Unlink { name: 1 },
             at: 30,
@@ -184,8 +184,8 @@ mod tests {
         journal.file.write_all(b"{\"Returned\":{\"ans")?;
         let found = operations("w", &read(&path)?);
         assert_eq!(found.len(), 2);
-        assert_eq!((found[0].returned, &found[0].answer), (20, &Answer::Done));
-        assert_eq!((found[1].called, &found[1].answer), (30, &Answer::Unknown));
+        assert_eq!((found[0].returned, &found[0].outcome), (20, &Outcome::Done));
+        assert_eq!((found[1].called, &found[1].outcome), (30, &Outcome::Unknown));
         Ok(())
     }
 }

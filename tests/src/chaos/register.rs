@@ -1,11 +1,12 @@
-//! Workload on small files. The workers share a few names. They put complete new files under these names, and link,
-//! rename, remove and read them. In addition, each worker overwrites a file of its own in place, which a worker on the
-//! other mount reads.
+//! Workload on small files. The workers share a few names. They put complete new files under these
+//! names, and link, rename, remove and read them. In addition, each worker overwrites a file of its
+//! own in place, which a worker on the other mount reads.
 //!
-//! A directory is used only for a few seconds, so that its history stays short enough to be checked. Two measures
-//! ensure that the workers observe the cluster and not the kernel. First, the mounts do not cache names (`cache=0`).
-//! Second, a given pair of names is renamed through one mount only: if the kernel believes that both names refer to the
-//! same file, it reports success without asking the mount, and a rename through the other mount could cause this.
+//! A directory is used only for a few seconds, so that its history stays short enough to be
+//! checked. Two measures ensure that the workers observe the cluster and not the kernel. First, the
+//! mounts do not cache dentries. Second, a given pair of names is renamed through one mount only:
+//! if the kernel believes that both names refer to the same file, it reports success without a FUSE
+//! request, and a rename through the other mount could cause this.
 
 use std::{
     fs::{self, File},
@@ -16,12 +17,12 @@ use std::{
 use anyhow::Result;
 
 use super::{
-    journal::{Line, now},
+    journal::{JournalRecord, now},
     worker::{MountDir, Worker, errno, rename},
 };
 use crate::{
     files::{Noise, close},
-    history::{Answer, Call, Ns, Object},
+    history::{Outcome, Call, Ns, Object},
     rng::Rng,
 };
 
@@ -96,7 +97,7 @@ pub(super) fn value_of(bytes: &[u8]) -> Option<u64> {
 
 pub(super) fn work(worker: Worker) -> Result<()> {
     let mut register = Register { worker, made: 0 };
-    while !register.worker.is_over() {
+    while !register.worker.should_stop() {
         register.worker.pause(5, 90);
         let epoch = now() / EPOCH_NS;
         let index = register.worker.rng.below(DIRECTORIES);
@@ -152,18 +153,18 @@ impl Register {
     }
 
     fn called(&mut self, object: Object, call: Call) -> Result<()> {
-        Ok(self.worker.journal.add(&Line::Called {
+        Ok(self.worker.journal.add(&JournalRecord::Called {
             object,
             call,
             at: now(),
         })?)
     }
 
-    fn returned(&mut self, answer: Answer) -> Result<()> {
+    fn returned(&mut self, answer: Outcome) -> Result<()> {
         Ok(self
             .worker
             .journal
-            .add(&Line::Returned { answer, at: now() })?)
+            .add(&JournalRecord::Returned { answer, at: now() })?)
     }
 
     /// Runs a change and records its result.
@@ -178,10 +179,10 @@ impl Register {
         let done = self.worker.timed(&what, change)?;
         let failed = done.as_ref().err().map(errno);
         self.returned(match failed {
-            None => Answer::Done,
-            Some(libc::ENOENT) => Answer::Missing,
-            Some(libc::EEXIST) => Answer::Exists,
-            Some(_) => Answer::Unknown,
+            None => Outcome::Done,
+            Some(libc::ENOENT) => Outcome::Missing,
+            Some(libc::EEXIST) => Outcome::Exists,
+            Some(_) => Outcome::Unknown,
         })?;
         Ok(failed)
     }
@@ -275,13 +276,13 @@ impl Register {
             file.write_all(&content(value))?;
             Ok(file)
         })?;
-        // A file that was not closed successfully may still be published when it is released.
+        // A file whose close failed may still be committed when it is released.
         self.called(object, Call::Write { value })?;
         let done = match written {
             Ok(file) => self.worker.timed("close own", || close(file))?.is_ok(),
             Err(_) => false,
         };
-        self.returned(if done { Answer::Done } else { Answer::Unknown })
+        self.returned(if done { Outcome::Done } else { Outcome::Unknown })
     }
 
     /// Reads the file that a worker on the other mount overwrites.
@@ -299,9 +300,9 @@ impl Register {
     fn read(&mut self, object: Object, call: Call, path: &Path) -> Result<()> {
         let what = format!("{call:?}");
         let answered = |value: Option<u64>| match (&call, value) {
-            (Call::Read, value) => Answer::Value(value.unwrap_or(0)),
-            (_, Some(value)) => Answer::Found(value),
-            (_, None) => Answer::Missing,
+            (Call::Read, value) => Outcome::Value(value.unwrap_or(0)),
+            (_, Some(value)) => Outcome::Found(value),
+            (_, None) => Outcome::Missing,
         };
         let called = now();
         let opened = self.worker.timed(&what, || File::open(path))?;
@@ -315,7 +316,7 @@ impl Register {
                     (Ok(_), Some(value)) => Some(value),
                     (Ok(_), None) => {
                         let text =
-                            format!("{object:?} {what}: {} bytes that nobody wrote", bytes.len());
+                            format!("{object:?} {what}: {} bytes that no worker wrote", bytes.len());
                         return Ok(self.worker.journal.violation(text)?);
                     }
                 }
@@ -323,12 +324,12 @@ impl Register {
             Err(error) if errno(&error) == libc::ENOENT => None,
             Err(_) => return Ok(()),
         };
-        self.worker.journal.add(&Line::Called {
+        self.worker.journal.add(&JournalRecord::Called {
             object,
             call: call.clone(),
             at: called,
         })?;
-        Ok(self.worker.journal.add(&Line::Returned {
+        Ok(self.worker.journal.add(&JournalRecord::Returned {
             answer: answered(value),
             at: chosen,
         })?)

@@ -1,18 +1,19 @@
-//! The schedule of faults, a pure function of the seed.
+//! The fault schedule, a pure function of the seed.
 //!
-//! Faults that destroy data hit only one storage node and one metadata node per round, because the cluster only
-//! promises to survive the loss of one copy until it is replaced. All other faults hit any node, several at a time.
+//! Faults that destroy data hit only one storage node and one metadata node per round, because the
+//! cluster tolerates the loss of only one replica until that replica is replaced. All other faults
+//! hit any node, several at a time.
 
 use std::{fmt, time::Duration};
 
-use crate::{network::Way, rng::Rng};
+use crate::{network::Direction, rng::Rng};
 
 /// Longest time that a process is frozen.
 const STOP_MAX_MS: u64 = 12_000;
 
 /// Shape of the cluster that the schedule is made for.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ClusterShape {
     /// Names of the metadata nodes.
     pub metas: Vec<String>,
     /// Names of the storage nodes.
@@ -45,7 +46,7 @@ pub enum Fault {
         /// The machine.
         host: String,
         /// Direction of the cut.
-        way: Way,
+        way: Direction,
         /// The machines at the other end.
         others: Vec<String>,
     },
@@ -76,7 +77,7 @@ impl Fault {
             Self::KillServing(_) => "kill serving",
             Self::Stop(_) => "stop",
             Self::StopLeader => "stop leader",
-            Self::Cut { way: Way::Both, .. } => "cut",
+            Self::Cut { way: Direction::Both, .. } => "cut",
             Self::Cut { .. } => "cut one way",
             Self::Fill(_) => "fill disk",
             Self::FlipChunks(_) => "flip bits of chunks",
@@ -112,36 +113,36 @@ impl fmt::Display for Fault {
 
 /// A scheduled fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Strike {
+pub struct ScheduledFault {
     /// Time since the start of the round.
     pub at: Duration,
     /// The fault.
     pub fault: Fault,
     /// Duration of the fault.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Random bits for decisions made when the fault occurs, such as which bits and files to damage.
     pub salt: u64,
 }
 
 /// The faults of a round of the given length, sorted by time.
 #[must_use]
-pub fn plan(seed: u64, shape: &Shape, length: Duration) -> Vec<Strike> {
+pub fn plan(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledFault> {
     let mut rng = Rng::new(seed, 1);
     let mut planner = Planner {
         shape,
         victims: victims(&mut rng, shape),
         rng,
     };
-    let mut strikes = Vec::new();
+    let mut faults = Vec::new();
     let mut at = planner.ms(500, 1500);
     while at < length {
-        strikes.push(planner.strike(at));
+        faults.push(planner.next_fault(at));
         at += planner.ms(1200, 4500);
     }
-    strikes
+    faults
 }
 
-fn victims(rng: &mut Rng, shape: &Shape) -> [String; 2] {
+fn victims(rng: &mut Rng, shape: &ClusterShape) -> [String; 2] {
     [
         rng.pick(&shape.storages).clone(),
         rng.pick(&shape.metas).clone(),
@@ -149,7 +150,7 @@ fn victims(rng: &mut Rng, shape: &Shape) -> [String; 2] {
 }
 
 struct Planner<'a> {
-    shape: &'a Shape,
+    shape: &'a ClusterShape,
     /// The storage node and the metadata node whose data may be destroyed. The name of the metadata node is empty once
     /// this has happened.
     victims: [String; 2],
@@ -161,19 +162,19 @@ impl Planner<'_> {
         Duration::from_millis(self.rng.range(from, to))
     }
 
-    fn strike(&mut self, at: Duration) -> Strike {
+    fn next_fault(&mut self, at: Duration) -> ScheduledFault {
         let fault = self.fault();
-        let lasts = match fault {
+        let duration = match fault {
             Fault::Stop(_) | Fault::StopLeader => self.ms(500, STOP_MAX_MS),
             Fault::Cut { .. } => self.ms(1000, 12_000),
             Fault::Fill(_) => self.ms(2000, 10_000),
             Fault::KillAll => self.ms(100, 2000),
             _ => self.ms(200, 8000),
         };
-        Strike {
+        ScheduledFault {
             at,
             fault,
-            lasts,
+            duration,
             salt: self.rng.next(),
         }
     }
@@ -206,7 +207,7 @@ impl Planner<'_> {
         let host = self.rng.pick(&hosts).clone();
         let way = *self
             .rng
-            .pick(&[Way::Both, Way::Both, Way::Outward, Way::Inward]);
+            .pick(&[Direction::Both, Direction::Both, Direction::Outward, Direction::Inward]);
         // Cut the machine off from all others or only from some.
         let all = self.rng.once_in(2);
         let others = hosts
@@ -244,9 +245,9 @@ mod tests {
 
     use super::*;
 
-    fn shape() -> Shape {
+    fn shape() -> ClusterShape {
         let names = |kind: &str, count| (1..=count).map(|i| format!("{kind}-{i}")).collect();
-        Shape {
+        ClusterShape {
             metas: names("meta", 3),
             storages: names("storage", 4),
             mounts: names("mnt", 2),
@@ -256,21 +257,21 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_a_schedule() {
+    fn seed_determines_schedule() {
         let length = Duration::from_secs(60);
         assert_eq!(plan(7, &shape(), length), plan(7, &shape(), length));
         assert_ne!(plan(7, &shape(), length), plan(8, &shape(), length));
     }
 
     #[test]
-    fn every_kind_comes_and_data_is_destroyed_on_one_node_of_a_kind_only() {
+    fn schedule_covers_all_faults_and_destroys_data_on_one_node_per_role() {
         let mut kinds = BTreeSet::new();
         for seed in 0..200 {
-            let strikes = plan(seed, &shape(), Duration::from_secs(60));
-            assert!(strikes.windows(2).all(|pair| pair[0].at <= pair[1].at));
+            let faults = plan(seed, &shape(), Duration::from_secs(60));
+            assert!(faults.windows(2).all(|pair| pair[0].at <= pair[1].at));
             let mut storages = BTreeSet::new();
             let mut metas = Vec::new();
-            for strike in &strikes {
+            for strike in &faults {
                 kinds.insert(strike.fault.kind());
                 match &strike.fault {
                     Fault::FlipChunks(name) | Fault::CutChunks(name) | Fault::WipeStorage(name) => {

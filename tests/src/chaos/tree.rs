@@ -12,8 +12,8 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    journal::{Line, TreeState},
-    worker::{MountDir, Worker, errno, own},
+    journal::{JournalRecord, TreeState},
+    worker::{MountDir, Worker, errno, harness_error},
 };
 use crate::{files, wait};
 
@@ -23,7 +23,7 @@ pub(super) const ROOT: &str = "trees";
 const KEPT: usize = 4;
 /// A program that runs longer is killed, as a user would do. It makes many operations, each of which may take up to its
 /// deadline.
-const PATIENCE: Duration = Duration::from_secs(45);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longest time until a killed program is gone, even if the mount must first abort an operation.
 pub(super) const KILL_MAX: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ pub(super) fn work(worker: Worker) -> Result<()> {
         made: 0,
         kept: Vec::new(),
     };
-    while !trees.worker.is_over() {
+    while !trees.worker.should_stop() {
         trees.worker.pause(50, 400);
         trees.step()?;
     }
@@ -56,7 +56,7 @@ struct Trees {
 }
 
 /// Result of a program.
-struct Ended {
+struct ProgramOutput {
     status: ExitStatus,
     stdout: String,
     stderr: String,
@@ -93,22 +93,22 @@ impl Trees {
     fn now(&mut self, tree: &Tree, state: TreeState) -> Result<()> {
         let number = tree.number;
         let manifest = tree.manifest.clone();
-        Ok(self.worker.journal.add(&Line::Tree {
+        Ok(self.worker.journal.add(&JournalRecord::Tree {
             number,
             manifest,
             state,
         })?)
     }
 
-    fn step_done(&mut self, what: &str, well: bool) -> Result<()> {
-        Ok(self.worker.journal.add(&Line::Step {
+    fn step_done(&mut self, what: &str, succeeded: bool) -> Result<()> {
+        Ok(self.worker.journal.add(&JournalRecord::Step {
             what: what.to_owned(),
-            well,
+            succeeded,
         })?)
     }
 
     /// Runs a program in a directory of a mount, and kills it if it takes too long.
-    fn run(&mut self, dir: &MountDir, program: &str, args: &[&str]) -> Result<Ended> {
+    fn run(&mut self, dir: &MountDir, program: &str, args: &[&str]) -> Result<ProgramOutput> {
         let mut command = Command::new(program);
         command
             .args(args)
@@ -134,7 +134,7 @@ impl Trees {
             // The directory disappeared with its mount.
             Err(error) => {
                 let status = std::os::unix::process::ExitStatusExt::from_raw(1 << 8);
-                return Ok(Ended {
+                return Ok(ProgramOutput {
                     status,
                     stdout: String::new(),
                     stderr: error.to_string(),
@@ -142,24 +142,24 @@ impl Trees {
             }
         };
         let readers = [drain(child.stdout.take()), drain(child.stderr.take())];
-        let status = match wait::some_within(program, PATIENCE, || child.try_wait().ok().flatten())
+        let status = match wait::some_within(program, PROGRAM_TIMEOUT, || child.try_wait().ok().flatten())
         {
             Ok(status) => status,
-            Err(_) => self.give_up(&mut child, program, begun)?,
+            Err(_) => self.kill_program(&mut child, program, begun)?,
         };
         let [stdout, stderr] = readers.map(|reader| {
             reader
                 .and_then(|reader| reader.join().ok())
                 .unwrap_or_default()
         });
-        Ok(Ended {
+        Ok(ProgramOutput {
             status,
             stdout,
             stderr,
         })
     }
 
-    fn give_up(&mut self, child: &mut Child, program: &str, begun: Instant) -> Result<ExitStatus> {
+    fn kill_program(&mut self, child: &mut Child, program: &str, begun: Instant) -> Result<ExitStatus> {
         child.kill()?;
         match wait::some_within(program, KILL_MAX, || child.try_wait().ok().flatten()) {
             Ok(status) => Ok(status),
@@ -185,26 +185,26 @@ impl Trees {
             (self.worker.task.number << 32) | ((self.worker.task.seed & 0xffff) << 16) | self.made;
         let source = self.worker.task.state.join(format!("source-{number:x}"));
         let manifest = source.with_extension("sha256");
-        own(make(&source, &manifest, number), "make a tree")?;
+        harness_error(make(&source, &manifest, number), "make a tree")?;
         let mut tree = Tree {
             number,
             name: format!("t{number:x}"),
             manifest,
             whole: false,
         };
-        self.now(&tree, TreeState::Unsure)?;
+        self.now(&tree, TreeState::Unknown)?;
         let source = source.display().to_string();
         let ended = self.run(&place, "cp", &["-a", &source, &tree.name])?;
-        let well = ended.status.success();
-        self.step_done("cp", well)?;
+        let succeeded = ended.status.success();
+        self.step_done("cp", succeeded)?;
         fs::remove_dir_all(source)?;
-        if well {
-            self.now(&tree, TreeState::Whole(tree.name.clone()))?;
+        if succeeded {
+            self.now(&tree, TreeState::Complete(tree.name.clone()))?;
         }
         // The state of a partial copy is unknown, but it may need to be removed.
-        tree.whole = well;
+        tree.whole = succeeded;
         self.kept.push(tree);
-        if well {
+        if succeeded {
             self.check(self.kept.len() - 1)
         } else {
             self.remove(self.kept.len() - 1)
@@ -249,10 +249,10 @@ impl Trees {
         let from = std::mem::replace(&mut tree.name, to.clone());
         self.now(&tree, TreeState::Either(from.clone(), to.clone()))?;
         let ended = self.run(&place, "mv", &["-T", &from, &to])?;
-        let well = ended.status.success();
-        self.step_done("mv", well)?;
-        if well {
-            self.now(&tree, TreeState::Whole(to))?;
+        let succeeded = ended.status.success();
+        self.step_done("mv", succeeded)?;
+        if succeeded {
+            self.now(&tree, TreeState::Complete(to))?;
             self.kept.push(tree);
         }
         // After an error, the tree stays under one of the two names. The audit reads it after recovery.
@@ -264,14 +264,14 @@ impl Trees {
             return Ok(());
         };
         let tree = self.kept.swap_remove(at);
-        self.now(&tree, TreeState::Unsure)?;
+        self.now(&tree, TreeState::Unknown)?;
         let ended = self.run(&place, "rm", &["-r", "-f", &tree.name])?;
-        let well = ended.status.success();
-        self.step_done("rm", well)?;
-        if !well {
+        let succeeded = ended.status.success();
+        self.step_done("rm", succeeded)?;
+        if !succeeded {
             return Ok(());
         }
-        self.now(&tree, TreeState::Gone(tree.name.clone()))?;
+        self.now(&tree, TreeState::Removed(tree.name.clone()))?;
         let path = place.join(&tree.name);
         if self
             .worker
@@ -298,8 +298,8 @@ fn drain(
     }))
 }
 
-/// The line of the `sha256sum` output that no fault can excuse: wrong bytes or a missing file.
-fn verdict(ended: &Ended) -> Option<String> {
+/// The line of the `sha256sum` output that no fault can explain: wrong bytes or a missing file.
+fn verdict(ended: &ProgramOutput) -> Option<String> {
     let wrong = ended.stdout.lines().find(|line| line.ends_with(": FAILED"));
     let lost = ended
         .stderr
@@ -352,10 +352,10 @@ pub(super) fn audit(
         .current_dir(dir.join("."))
         .output();
     let output = program.context("sha256sum")?;
-    let said = [output.stdout, output.stderr]
+    let output_text = [output.stdout, output.stderr]
         .map(|text| String::from_utf8_lossy(&text).into_owned())
         .concat();
-    Ok((!output.status.success()).then_some(said))
+    Ok((!output.status.success()).then_some(output_text))
 }
 
 #[cfg(test)]
@@ -370,7 +370,7 @@ mod tests {
         let tree = dir.path().join("tree");
         let manifest = dir.path().join("sums");
         make(&tree, &manifest, 5)?;
-        let check = || -> Result<Ended> {
+        let check = || -> Result<ProgramOutput> {
             let mut command = Command::new("sha256sum");
             command
                 .args(["--check", "--quiet"])
@@ -380,7 +380,7 @@ mod tests {
             let output = command.output()?;
             let [stdout, stderr] = [output.stdout, output.stderr]
                 .map(|text| String::from_utf8_lossy(&text).into_owned());
-            Ok(Ended {
+            Ok(ProgramOutput {
                 status: output.status,
                 stdout,
                 stderr,
@@ -391,7 +391,7 @@ mod tests {
         assert!(verdict(&check()?).is_some_and(|what| what.starts_with("a/f0: FAILED")));
         fs::remove_file(tree.join("a/f0"))?;
         assert!(verdict(&check()?).is_some_and(|what| what.contains("No such file")));
-        let unreadable = Ended {
+        let unreadable = ProgramOutput {
             status: ExitStatus::from_raw(1 << 8),
             stdout: "a/f1: FAILED open or read\n".into(),
             stderr: "sha256sum: a/f1: Input/output error\n".into(),

@@ -20,36 +20,36 @@ use crate::{history::Ns, rng::Rng};
 
 /// What a worker does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Kind {
+pub enum WorkerKind {
     /// Small files: create, rename, delete, read.
     Register,
     /// Trees: cp, sha256sum, mv, rm.
     Tree,
-    /// Reads everything once more when all is well.
+    /// Reads everything once more after recovery.
     Audit,
 }
 
 /// The command line of a worker.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Task {
+pub struct WorkerArgs {
     /// What to do
     #[arg(long, value_enum)]
-    pub kind: Kind,
-    /// Its number: no other worker of this cluster has it
+    pub kind: WorkerKind,
+    /// Worker number, unique within the cluster
     #[arg(long)]
     pub number: u64,
-    /// Seed of its choices
+    /// Random seed
     #[arg(long)]
     pub seed: u64,
-    /// The mount that it uses, and the other one
+    /// The mount that the worker uses, followed by the other mount
     #[arg(long, value_delimiter = ',')]
     pub mounts: Vec<PathBuf>,
-    /// Directory for its journal, outside of the cluster
+    /// Directory for the journal, outside of the cluster
     #[arg(long)]
     pub state: PathBuf,
 }
 
-impl Task {
+impl WorkerArgs {
     /// Name of the worker in reports.
     #[must_use]
     pub fn name(&self) -> String {
@@ -77,7 +77,7 @@ pub fn stop_file(state: &Path) -> PathBuf {
 
 /// What all kinds of workers have in common.
 pub(super) struct Worker {
-    pub(super) task: Task,
+    pub(super) task: WorkerArgs,
     pub(super) journal: Journal,
     pub(super) rng: Rng,
 }
@@ -86,19 +86,19 @@ pub(super) struct Worker {
 ///
 /// # Errors
 /// The journal cannot be written, or something outside of the cluster fails.
-pub fn work(task: Task) -> Result<()> {
+pub fn work(task: WorkerArgs) -> Result<()> {
     let journal = Journal::open(&task.journal())?;
     let rng = Rng::new(task.seed, task.number);
     let worker = Worker { journal, rng, task };
     match worker.task.kind {
-        Kind::Register => register::work(worker),
-        Kind::Tree => tree::work(worker),
-        Kind::Audit => super::audit::work(worker),
+        WorkerKind::Register => register::work(worker),
+        WorkerKind::Tree => tree::work(worker),
+        WorkerKind::Audit => super::audit::work(worker),
     }
 }
 
 impl Worker {
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn should_stop(&self) -> bool {
         stop_file(&self.task.state).exists()
     }
 
@@ -199,6 +199,6 @@ pub(super) fn rename(from: &Path, to: &Path, flags: u32) -> io::Result<()> {
 }
 
 /// Marks an error that occurred outside of the cluster, and therefore ends the worker.
-pub(super) fn own<T>(result: io::Result<T>, what: &str) -> Result<T> {
+pub(super) fn harness_error<T>(result: io::Result<T>, what: &str) -> Result<T> {
     result.with_context(|| format!("{what} (outside of the cluster)"))
 }

@@ -46,7 +46,7 @@ fn closing_an_empty_new_file_changes_no_times() -> Result<()> {
 }
 
 #[test]
-fn what_fstat_told_before_close_holds_after_it() -> Result<()> {
+fn attributes_do_not_change_at_close() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("cache=none")?;
     let path = mount.join("f");
@@ -82,7 +82,7 @@ fn what_fstat_told_before_close_holds_after_it() -> Result<()> {
 }
 
 #[test]
-fn mode_owner_and_times_last() -> Result<()> {
+fn mode_owner_and_times_persist() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let file = mount.join("f");
@@ -128,7 +128,7 @@ fn a_write_changes_the_modification_time() -> Result<()> {
 }
 
 #[test]
-fn times_at_the_ends_of_what_there_is_do_no_harm() -> Result<()> {
+fn extreme_times_are_clamped() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let path = mount.join("f");
@@ -156,7 +156,7 @@ fn times_at_the_ends_of_what_there_is_do_no_harm() -> Result<()> {
 }
 
 #[test]
-fn truncate_shorter_longer_and_to_nothing() -> Result<()> {
+fn truncate_shrinks_extends_and_empties() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let bytes = files::noise(1, 2 * CHUNK + 100);
@@ -266,7 +266,7 @@ fn special_files() -> Result<()> {
 }
 
 #[test]
-fn sizes_of_trees_as_du_and_find_see_them() -> Result<()> {
+fn du_and_find_report_sizes() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir_all(mount.join("a/b"))?;

@@ -28,7 +28,7 @@ const SIZES: [usize; 11] = [
 ];
 
 #[test]
-fn every_size_comes_back() -> Result<()> {
+fn round_trip_at_boundary_sizes() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     for (seed, size) in (1..).zip(SIZES) {
@@ -130,7 +130,7 @@ fn rewrites_and_writes_out_of_order_before_close() -> Result<()> {
         file.write_all_at(&patch, offset as u64)?;
         want[offset..offset + length].copy_from_slice(&patch);
     }
-    // Unpublished data is visible through the descriptor that wrote it.
+    // Uncommitted data is visible through the descriptor that wrote it.
     let mut seen = Vec::new();
     let mut reader = File::options().read(true).write(true).open(&path)?;
     reader.seek(SeekFrom::Start(0))?;
@@ -145,7 +145,7 @@ fn rewrites_and_writes_out_of_order_before_close() -> Result<()> {
 }
 
 #[test]
-fn append_and_write_in_place_to_a_published_file() -> Result<()> {
+fn append_and_overwrite_committed_file() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let path = mount.join("f");
@@ -187,7 +187,7 @@ fn holes_read_as_zeros() -> Result<()> {
 }
 
 #[test]
-fn df_answers() -> Result<()> {
+fn df_responds() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), &files::noise(1, CHUNK))?;

@@ -15,7 +15,7 @@ const ENTRIES: usize = 100_000;
 /// Number of dfsctl processes that create entries concurrently. On a mount, the kernel would create only one entry of a
 /// directory at a time.
 const FILLERS: usize = 8;
-/// Entries that each program creates.
+/// Entries that each process creates.
 const PORTION: usize = 1000;
 
 /// The name with number `i`. The names have different lengths, so that the pages of a listing end at varying positions.
@@ -78,7 +78,7 @@ fn a_hundred_thousand_entries() -> Result<()> {
 }
 
 #[test]
-fn a_listing_during_changes_shows_every_lasting_entry_once() -> Result<()> {
+fn listing_during_changes_shows_each_stable_entry_once() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let dir = mount.join("d");

@@ -1,5 +1,5 @@
-//! Many faults at once, and machines that are cut off from each other. These tests require root for network namespaces
-//! and loop mounts.
+//! Many faults at once, and network partitions. These tests require root for network namespaces and
+//! loop mounts.
 
 use std::{
     fs,
@@ -16,18 +16,18 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, Mount,
     chaos::{
-        self, Report, Settings,
-        schedule::{Fault, Strike},
+        self, ChaosReport, ChaosSettings,
+        schedule::{Fault, ScheduledFault},
     },
     files,
-    network::{self, Way},
+    network::{self, Direction},
     wait,
 };
 
-/// In 40 s, the schedule of this seed has every kind of fault but for damage to the log of a metadata node, which loses
-/// its whole disk instead.
+/// In 40 s, the schedule of this seed has every kind of fault except corruption of a metadata
+/// node's log; that node loses its whole disk instead.
 const SEED: u64 = 232_422;
-/// Kinds of faults of that schedule that are possible whatever state the cluster is in.
+/// The kinds of faults in that schedule that are possible in any cluster state.
 const CERTAIN: [&str; 6] = [
     "cut",
     "fill disk",
@@ -38,7 +38,7 @@ const CERTAIN: [&str; 6] = [
 ];
 
 #[test]
-fn what_was_acknowledged_survives_a_minute_of_chaos() -> Result<()> {
+fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
     let seed = std::env::var("DFS_CHAOS_SEED")
         .ok()
         .map(|seed| seed.parse())
@@ -54,7 +54,7 @@ fn what_was_acknowledged_survives_a_minute_of_chaos() -> Result<()> {
     Ok(())
 }
 
-/// The faults of metadata nodes that no seed guarantees, and the kinds that [`CERTAIN`] lacks.
+/// The metadata node faults that no seed guarantees, and the kinds that are not in [`CERTAIN`].
 #[test]
 fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
 -> Result<()> {
@@ -69,7 +69,7 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
             10,
             Fault::Cut {
                 host: "storage-2".into(),
-                way: Way::Outward,
+                way: Direction::Outward,
                 others,
             },
             3,
@@ -78,18 +78,18 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
         (26, Fault::WipeMeta("meta-2".into()), 1),
     ];
     let seconds = Duration::from_secs;
-    let strike = |(at, fault, lasts)| Strike {
+    let strike = |(at, fault, lasts)| ScheduledFault {
         at: seconds(at),
         fault,
-        lasts: seconds(lasts),
+        duration: seconds(lasts),
         salt: at,
     };
     survive(SEED, 30, Some(script.map(strike).into())).map(drop)
 }
 
-/// Plays one round of `seconds`, in which no promise may be broken.
-fn survive(seed: u64, seconds: u64, script: Option<Vec<Strike>>) -> Result<Report> {
-    let report = chaos::run(&Settings {
+/// Runs one round of `seconds`, in which no guarantee may be violated.
+fn survive(seed: u64, seconds: u64, script: Option<Vec<ScheduledFault>>) -> Result<ChaosReport> {
+    let report = chaos::run(&ChaosSettings {
         seed,
         rounds: 1,
         round: Duration::from_secs(seconds),
@@ -110,22 +110,22 @@ fn survive(seed: u64, seconds: u64, script: Option<Vec<Strike>>) -> Result<Repor
     Ok(report)
 }
 
-struct Sides {
+struct PartitionedCluster {
     cluster: Cluster,
-    /// On the side that is cut off, together with the initial leader.
+    /// On the minority side, together with the initial leader.
     few: Mount,
     many: Mount,
     leader: String,
 }
 
-fn sides() -> Result<Sides> {
+fn sides() -> Result<PartitionedCluster> {
     let mut cluster = Cluster::builder().metas(3).machines(2).faults().start()?;
     let few = cluster.mount_with("cache=0,timeout=3s")?;
     let many = cluster.mount_with("cache=0,timeout=3s")?;
     files::write(&many.join("f"), b"old")?;
     ensure!(fs::read(few.join("f"))? == b"old");
     let leader = cluster.leader()?;
-    Ok(Sides {
+    Ok(PartitionedCluster {
         cluster,
         few,
         many,
@@ -133,7 +133,8 @@ fn sides() -> Result<Sides> {
     })
 }
 
-/// Reads `f` repeatedly until told to stop. Sends the start times of the reads that returned the old content.
+/// Reads `f` repeatedly until stopped. Sends the start times of the reads that returned the old
+/// content.
 fn stale_reads(path: &Path, stop: &AtomicBool, stale: &Sender<Instant>) {
     while !stop.load(Ordering::Relaxed) {
         let now = Instant::now();
@@ -150,8 +151,8 @@ fn write_until_it_works(path: &Path, bytes: &[u8]) -> Result<()> {
 }
 
 #[test]
-fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
-    let Sides {
+fn partitioned_minority_rejects_writes_and_stale_reads() -> Result<()> {
+    let PartitionedCluster {
         mut cluster,
         few,
         many,
@@ -162,8 +163,8 @@ fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
         .filter(|name| *name != leader)
         .collect();
     let majority: Vec<&str> = others.iter().map(String::as_str).chain(["mnt-2"]).collect();
-    let mut ways = network::ways(&leader, &majority, Way::Both);
-    ways.extend(network::ways("mnt-1", &majority, Way::Both));
+    let mut ways = network::cut_links(&leader, &majority, Direction::Both);
+    ways.extend(network::cut_links("mnt-1", &majority, Direction::Both));
 
     let stop = AtomicBool::new(false);
     let path = few.join("f");
@@ -171,16 +172,16 @@ fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
     thread::scope(|scope| -> Result<()> {
         let reader = scope.spawn(|| stale_reads(&path, &stop, &stale));
         let first = begun
-            .recv_timeout(wait::PATIENCE)
+            .recv_timeout(wait::TIMEOUT)
             .context("nothing was read before the cut");
         cluster.network()?.cut(&ways)?;
         let written = write_until_it_works(&many.join("f"), b"new");
         let since = Instant::now();
-        let refused = written.and_then(|()| refuses(&few));
+        let rejected = written.and_then(|()| ensure_unavailable(&few));
         stop.store(true, Ordering::Relaxed);
         reader.join().expect("the reader does not panic");
         first?;
-        refused?;
+        rejected?;
         ensure!(
             begun.try_iter().all(|begun| begun < since),
             "the old content was read after the new one was acknowledged"
@@ -201,8 +202,8 @@ fn a_minority_that_is_cut_off_refuses_writes_and_stale_reads() -> Result<()> {
     cluster.finish([few, many])
 }
 
-/// The mount that reaches only the isolated node must refuse, in bounded time, everything that it cannot know.
-fn refuses(few: &Mount) -> Result<()> {
+/// The mount that reaches only the isolated node must fail reads and writes in bounded time.
+fn ensure_unavailable(few: &Mount) -> Result<()> {
     let begun = Instant::now();
     let errors = [
         ("read", fs::read(few.join("f")).map(drop)),
@@ -234,9 +235,9 @@ fn refuses(few: &Mount) -> Result<()> {
 }
 
 #[test]
-fn a_leader_that_hears_nobody_or_is_heard_by_nobody_is_replaced() -> Result<()> {
-    for way in [Way::Inward, Way::Outward] {
-        let Sides {
+fn leader_behind_one_way_partition_is_replaced() -> Result<()> {
+    for way in [Direction::Inward, Direction::Outward] {
+        let PartitionedCluster {
             mut cluster,
             few,
             many,
@@ -254,7 +255,7 @@ fn a_leader_that_hears_nobody_or_is_heard_by_nobody_is_replaced() -> Result<()> 
         ];
         cluster
             .network()?
-            .cut(&network::ways(&leader, &everybody, way))?;
+            .cut(&network::cut_links(&leader, &everybody, way))?;
         write_until_it_works(&many.join("f"), b"new").with_context(|| format!("{way:?}"))?;
         wait::until("the other mount sees it", || {
             fs::read(few.join("f")).is_ok_and(|bytes| bytes == b"new")

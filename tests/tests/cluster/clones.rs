@@ -11,7 +11,8 @@ use dfs_tests::{
     files::{self, CHUNK},
 };
 
-/// Number of chunk files once every chunk has its three copies. The number changes only if data was copied.
+/// Number of chunk files once every chunk has three replicas. The number changes only if data was
+/// copied.
 fn settled(cluster: &Cluster) -> Result<usize> {
     cluster.wait_healthy()?;
     cluster.count_chunk_files()
@@ -146,14 +147,14 @@ fn holes_are_punched_found_and_take_no_space() -> Result<()> {
     ensure!(seek(&file, chunk + 5, libc::SEEK_DATA)? == 2 * chunk);
     ensure!(seek(&file, 2 * chunk, libc::SEEK_HOLE)? == 4 * chunk);
     ensure!(files::errno(seek(&file, 4 * chunk, libc::SEEK_DATA)) == libc::ENXIO);
-    let refused = files::sh(
+    let rejected = files::sh(
         "fallocate --collapse-range --offset 0 --length 4096 \"$1\" 2>&1",
         &[&path],
     );
-    ensure!(refused.is_err(), "{refused:?}");
+    ensure!(rejected.is_err(), "{rejected:?}");
     ensure!(
         fs::read(&path)? == expected,
-        "a refused request changes nothing"
+        "a rejected request changes nothing"
     );
     cluster.finish([mount])
 }
@@ -211,12 +212,12 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
     )?;
     let again = cluster.dfsctl(&["clone", "-r", "/tree", "/copy/sub/f1"])?;
     ensure!(
-        again.code == 4 && again.stderr.contains("overwrites nothing"),
+        again.code == 4 && again.stderr.contains("it already exists"),
         "{again:?}"
     );
     let inside = cluster.dfsctl(&["clone", "-r", "/tree/sub", "/copy"])?;
     ensure!(
-        inside.code == 4 && inside.stderr.contains("/copy/sub: it exists"),
+        inside.code == 4 && inside.stderr.contains("/copy/sub: it already exists"),
         "what is in the way: {inside:?}"
     );
     let plain = cluster.dfsctl(&["clone", "/tree", "/another"])?;

@@ -1,4 +1,5 @@
-//! Names and attributes that the kernel caches for minutes, and changes made through other mounts in the meantime.
+//! Dentries and attributes that the kernel caches for minutes, and their invalidation by changes
+//! through other mounts.
 
 use std::{
     fs,
@@ -11,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, Mount, cluster, files,
-    network::{self, Way},
+    network::{self, Direction},
     wait,
 };
 use serde_json::Value;
@@ -34,7 +35,7 @@ fn is_leased(mount: &Mount) -> bool {
 
 fn wait_leased(mount: &Mount) -> Result<()> {
     wait::within(
-        "the cluster tells what others change",
+        "the cache lease is valid",
         wait::SEEN_WITHIN,
         || is_leased(mount),
     )
@@ -63,7 +64,7 @@ fn two(cluster: &mut Cluster) -> Result<(Mount, Mount)> {
 }
 
 #[test]
-fn a_tree_that_was_seen_is_shown_again_without_a_question() -> Result<()> {
+fn cached_tree_is_listed_without_requests() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
     for dir in 0..5 {
@@ -73,19 +74,20 @@ fn a_tree_that_was_seen_is_shown_again_without_a_question() -> Result<()> {
         }
     }
     let first = list(other.path())?;
-    // The kernel takes attributes from a listing only if it asked for them, and requests entries again that were
-    // invalidated in the meantime. It therefore takes several rounds until everything is cached.
+    // The kernel takes attributes from a listing only if it requested them, and looks up entries
+    // again that were invalidated in the meantime. It therefore takes several rounds until
+    // everything is cached.
     wait::within(
         "a tree that the kernel knows is shown without a question",
         wait::SEEN_WITHIN,
         || {
             let mut shown = String::new();
-            let asked = requests(&other, || {
+            let request_count = requests(&other, || {
                 shown = list(other.path())?;
                 Ok(())
             });
             // Six directories are opened and closed. The 106 entries should cause no requests.
-            shown == first && asked.is_ok_and(|asked| asked < 40)
+            shown == first && request_count.is_ok_and(|request_count| request_count < 40)
         },
     )?;
     let path = other.path().to_str().context("text")?;
@@ -94,7 +96,7 @@ fn a_tree_that_was_seen_is_shown_again_without_a_question() -> Result<()> {
         wait::SEEN_WITHIN,
         || {
             requests(&other, || files::run("ls", &["-lR", path]).map(drop))
-                .is_ok_and(|asked| asked < 40)
+                .is_ok_and(|request_count| request_count < 40)
         },
     )?;
     cluster.finish([one, other])
@@ -105,21 +107,21 @@ fn the_creation_of_a_file_takes_five_requests() -> Result<()> {
     const FILES: u64 = 50;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
-    let asked = requests(&mount, || {
+    let request_count = requests(&mount, || {
         (0..FILES).try_for_each(|file| {
             Ok(files::close(fs::File::create(
                 mount.join(format!("f{file}")),
             )?)?)
         })
     })?;
-    // The attributes of the directory, and lookup, create, flush and release. The kernel may have to ask again for the
-    // attributes of a file that is created while the machine is busy.
-    ensure!(asked < FILES * 11 / 2, "{asked} requests");
+    // GETATTR of the directory, LOOKUP, CREATE, FLUSH and RELEASE. On a busy machine, the kernel
+    // may send another GETATTR for the new file.
+    ensure!(request_count < FILES * 11 / 2, "{request_count} requests");
     cluster.finish([mount])
 }
 
 #[test]
-fn what_another_mount_changes_is_seen_although_it_was_kept() -> Result<()> {
+fn remote_change_invalidates_cache() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
     fs::create_dir(one.join("d"))?;
@@ -175,7 +177,7 @@ fn what_another_mount_changes_is_seen_although_it_was_kept() -> Result<()> {
 }
 
 #[test]
-fn a_listing_that_was_kept_is_not_shown_when_another_mount_changed_the_directory() -> Result<()> {
+fn remote_change_invalidates_cached_listing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
     let mut names = Vec::new();
@@ -219,8 +221,8 @@ fn a_listing_that_was_kept_is_not_shown_when_another_mount_changed_the_directory
 }
 
 #[test]
-fn a_kept_listing_goes_on_where_it_was_when_another_mount_changes_the_directory() -> Result<()> {
-    // With such long names, a program reads about a hundred entries at once.
+fn cached_listing_keeps_position_after_remote_change() -> Result<()> {
+    // With such long names, one getdents(2) call returns about a hundred entries.
     const ENTRIES: usize = 600;
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
@@ -229,11 +231,11 @@ fn a_kept_listing_goes_on_where_it_was_when_another_mount_changes_the_directory(
     (0..ENTRIES).try_for_each(|i| fs::create_dir(dir.join(format!("{i:0250}"))))?;
     wait::within("the kernel keeps the listing", wait::SEEN_WITHIN, || {
         let mut shown = 0;
-        let asked = requests(&one, || {
+        let request_count = requests(&one, || {
             shown = files::names(&dir)?.len();
             Ok(())
         });
-        shown == ENTRIES && asked.is_ok_and(|asked| asked < 3)
+        shown == ENTRIES && request_count.is_ok_and(|request_count| request_count < 3)
     })?;
     let new = dir.join("new");
     ensure!(!new.exists());
@@ -253,20 +255,20 @@ fn a_kept_listing_goes_on_where_it_was_when_another_mount_changes_the_directory(
 }
 
 #[test]
-fn a_name_that_does_not_exist_is_remembered_until_it_does() -> Result<()> {
+fn negative_dentry_is_cached_until_created() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = two(&mut cluster)?;
     wait::within(
         "a name that does not exist is remembered",
         wait::SEEN_WITHIN,
         || {
-            let asked = requests(&other, || {
+            let request_count = requests(&other, || {
                 for _ in 0..50 {
                     ensure!(!other.join("later").exists());
                 }
                 Ok(())
             });
-            asked.is_ok_and(|asked| asked < 10)
+            request_count.is_ok_and(|request_count| request_count < 10)
         },
     )?;
     files::write(&one.join("later"), b"x")?;
@@ -281,7 +283,7 @@ fn a_name_that_does_not_exist_is_remembered_until_it_does() -> Result<()> {
 }
 
 #[test]
-fn what_a_mount_itself_changes_is_seen_at_once() -> Result<()> {
+fn local_changes_are_visible_immediately() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     wait_leased(&mount)?;
@@ -312,7 +314,7 @@ fn what_a_mount_itself_changes_is_seen_at_once() -> Result<()> {
 }
 
 #[test]
-fn without_the_cluster_nothing_old_is_shown() -> Result<()> {
+fn no_stale_data_while_cluster_is_down() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount_with("timeout=8s")?;
     files::write(&mount.join("f"), b"x")?;
@@ -333,7 +335,7 @@ fn without_the_cluster_nothing_old_is_shown() -> Result<()> {
 }
 
 #[test]
-fn a_mount_that_was_cut_off_does_not_show_what_it_kept() -> Result<()> {
+fn partitioned_mount_drops_its_cache() -> Result<()> {
     let mut cluster = Cluster::builder().machines(2).faults().start()?;
     let one = cluster.mount_with("timeout=8s")?;
     let other = cluster.mount_with("timeout=8s")?;
@@ -345,7 +347,7 @@ fn a_mount_that_was_cut_off_does_not_show_what_it_kept() -> Result<()> {
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
     cluster
         .network()?
-        .cut(&network::ways("mnt-2", &hosts, Way::Both))?;
+        .cut(&network::cut_links("mnt-2", &hosts, Direction::Both))?;
     files::write(&one.join("f"), b"longer")?;
     wait::within("the lease is over", wait::SEEN_WITHIN, || {
         !is_leased(&other)
@@ -358,13 +360,13 @@ fn a_mount_that_was_cut_off_does_not_show_what_it_kept() -> Result<()> {
     wait_leased(&other)?;
     ensure!(
         fs::metadata(other.join("f"))?.len() == 6,
-        "once it is told again it shows what is"
+        "after reconnecting, the mount shows the current state"
     );
     cluster.finish([one, other])
 }
 
 #[test]
-fn a_change_of_the_leader_costs_what_was_kept_and_no_more() -> Result<()> {
+fn failover_only_invalidates_the_cache() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let (one, other) = two(&mut cluster)?;
     files::write(&one.join("f"), b"x")?;
@@ -381,17 +383,17 @@ fn a_change_of_the_leader_costs_what_was_kept_and_no_more() -> Result<()> {
 }
 
 #[test]
-fn a_short_cache_is_kept_short_without_the_cluster_and_none_is_none() -> Result<()> {
+fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("cache=none")?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(report(&mount)?["cache"] == "brief");
-    let asked = requests(&mount, || {
+    let request_count = requests(&mount, || {
         (0..20)
             .try_for_each(|_| fs::metadata(mount.join("f")).map(drop))
             .map_err(Into::into)
     })?;
-    ensure!(asked >= 20, "{asked} requests: something was kept");
+    ensure!(request_count >= 20, "{request_count} requests: something was cached");
     cluster.finish([mount])
 }
 
@@ -411,7 +413,7 @@ fn kill_writer(left: &Path) -> Result<()> {
 }
 
 #[test]
-fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
+fn submount_survives_full_invalidation() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=8s,killed=discard")?;
     wait_leased(&mount)?;
@@ -428,12 +430,13 @@ fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
                 "round {round}"
             );
         }
-        // The inner mount must also survive a lookup that fails. The kernel asks when the name expires, after a minute.
+        // The inner mount must also survive a failed lookup. The kernel revalidates the dentry when
+        // it expires, after a minute.
         cluster.node("meta-1").signal(libc::SIGSTOP)?;
         let is_asked = || fs::metadata(inner.join("kept")).is_err();
-        let asked = wait::until("the cluster is asked in vain", is_asked);
+        let request_count = wait::until("a lookup fails", is_asked);
         cluster.node("meta-1").signal(libc::SIGCONT)?;
-        asked?;
+        request_count?;
         wait::until("it is there again", || {
             fs::read(inner.join("kept")).is_ok_and(|kept| kept == b"in memory")
         })
@@ -451,7 +454,7 @@ fn what_is_mounted_inside_stays_there_when_names_are_in_doubt() -> Result<()> {
 }
 
 #[test]
-fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
+fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("killed=discard")?;
     wait_leased(&mount)?;
@@ -472,9 +475,9 @@ fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut said = BufReader::new(container.stdout.take().context("piped")?);
+    let mut output_text = BufReader::new(container.stdout.take().context("piped")?);
     let mut line = String::new();
-    said.read_line(&mut line)?;
+    output_text.read_line(&mut line)?;
     ensure!(line == "up\n", "{line}");
     wait::until("the mount has noticed", || {
         report(&mount).is_ok_and(|report| report["cache"] == "brief")
@@ -486,7 +489,7 @@ fn what_a_container_has_mounted_inside_stays_there() -> Result<()> {
         .context("piped")?
         .write_all(b"go on\n")?;
     line.clear();
-    said.read_line(&mut line)?;
+    output_text.read_line(&mut line)?;
     container.wait()?;
     ensure!(line == "here\n", "{line}");
     cluster.finish([mount])

@@ -33,7 +33,7 @@ fn size_kib(path: &Path) -> Result<u64> {
 }
 
 #[test]
-fn a_real_tree_goes_in_and_comes_out() -> Result<()> {
+fn real_tree_round_trips() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(4).start()?;
     let mut mount = cluster.mount()?;
     let tree = real_tree()?;

@@ -22,8 +22,8 @@ use serde_json::Value;
 /// File sizes, used in turn: one is written through the page cache, the other bypasses it.
 const SIZES: [usize; 2] = [9000, 200_000];
 
-/// A cluster with short delays, which deletes garbage within seconds. Sessions last longer, so that a mount that gets no
-/// processor for a while keeps its own.
+/// A cluster with short delays, which deletes garbage within seconds. The session lease is longer,
+/// so that a mount that is starved of CPU for a while keeps its session.
 fn builder() -> Builder {
     [
         ("--session-lease", "5s"),
@@ -108,10 +108,10 @@ impl Case {
     fn crash_while_writing(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.arm(node, point)?;
         let begun = Instant::now();
-        while self.cluster.node(node).ended().is_none() && begun.elapsed() < wait::PATIENCE {
+        while self.cluster.node(node).ended().is_none() && begun.elapsed() < wait::TIMEOUT {
             self.write()?;
         }
-        self.back(node, point)
+        self.restart_after_crash(node, point)
     }
 
     /// Like [`Case::crash_while_writing`], but for a node that all writes depend on. The writes continue during the
@@ -151,7 +151,7 @@ impl Case {
 
     /// Writes another file while `slow` is frozen, and resumes `slow` once the file is written, or after `limit`. The
     /// write may fail if all `armed` nodes died in the meantime.
-    fn write_beside_a_slow_node(
+    fn write_with_slow_node(
         &mut self,
         slow: &str,
         limit: Duration,
@@ -182,12 +182,13 @@ impl Case {
     }
 
     /// Waits until `node` has died at `point`, starts it again, and waits until all nodes are alive.
-    fn back(&mut self, node: &str, point: &str) -> Result<()> {
+    fn restart_after_crash(&mut self, node: &str, point: &str) -> Result<()> {
         self.cluster.await_crash(node, point)?;
         self.cluster.wait_alive(self.nodes)
     }
 
-    /// Checks that every acknowledged file is intact and has all its copies, and that the disks contain nothing else.
+    /// Checks that every acknowledged file is intact and fully replicated, and that the disks
+    /// contain nothing else.
     fn check(&mut self) -> Result<()> {
         self.cluster.wait_alive(self.nodes)?;
         self.mount.remount()?;
@@ -200,12 +201,12 @@ impl Case {
             );
         }
         self.cluster.wait_healthy()?;
-        self.until_tidy()?;
+        self.wait_fully_collected()?;
         self.cluster.dfsctl_ok(&["fsck", "--verify"]).map(drop)
     }
 
-    /// Waits until the disks hold exactly three copies of each chunk, and no deletion is pending.
-    fn until_tidy(&self) -> Result<()> {
+    /// Waits until the disks hold exactly three replicas of each chunk, and no deletion is pending.
+    fn wait_fully_collected(&self) -> Result<()> {
         let wanted = 3 * self.stored.len();
         let mut found = 0;
         let tidy = wait::until("nothing is left over on the disks", || {
@@ -214,7 +215,7 @@ impl Case {
                 && self
                     .cluster
                     .status()
-                    .is_ok_and(|status| holds_nothing(&status))
+                    .is_ok_and(|status| has_no_garbage(&status))
         });
         tidy.with_context(|| format!("{found} chunk files and leftovers, wanted {wanted}"))
     }
@@ -226,7 +227,7 @@ impl Case {
 }
 
 /// Waits until each node has died at its crash point, in any order, and starts each of them again.
-fn back_in_any_order(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) -> Result<()> {
+fn restart_after_crashes(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) -> Result<()> {
     let mut failed = None;
     wait::until("all have died", || {
         armed.retain(|(node, point)| {
@@ -243,9 +244,9 @@ fn back_in_any_order(cluster: &mut Cluster, mut armed: Vec<(&str, &str)>) -> Res
 }
 
 /// Whether there is neither garbage nor an unconfirmed deletion.
-fn holds_nothing(status: &Value) -> bool {
-    let held = &status["space_held"];
-    held["garbage"]["versions"] == 0 && held["doomed"].as_array().is_some_and(Vec::is_empty)
+fn has_no_garbage(status: &Value) -> bool {
+    let held = &status["reclaimable"];
+    held["garbage"]["versions"] == 0 && held["pending_deletes"].as_array().is_some_and(Vec::is_empty)
 }
 
 /// Number of chunk files and temporary files on all storage nodes.

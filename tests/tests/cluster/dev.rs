@@ -122,7 +122,7 @@ fn is_alive(pid: u32) -> bool {
 }
 
 fn no_errors(dir: &Path) -> Result<()> {
-    let expected = logs::Expectations {
+    let expected = logs::ExpectedLogs {
         warnings: true,
         lines: Vec::new(),
     };
@@ -137,10 +137,10 @@ fn no_errors(dir: &Path) -> Result<()> {
 #[test]
 fn up_use_down_up() -> Result<()> {
     let dev = Dev::new()?;
-    let said = dev.up(3, 4)?;
+    let output_text = dev.up(3, 4)?;
     ensure!(
-        said.contains(&dev.mount().display().to_string()),
-        "prints what to do next: {said}"
+        output_text.contains(&dev.mount().display().to_string()),
+        "prints what to do next: {output_text}"
     );
     ensure!(dev.pids().len() == 8, "{:?}", dev.pids());
     let bytes = files::noise(1, 5_000_000);
@@ -182,7 +182,7 @@ fn kill_stop_and_start_by_name() -> Result<()> {
         dev.ok("start", &[name])?;
         ensure!(dev.pid(name).is_some(), "{verb} {name}, start {name}");
     }
-    wait::until("the mount answers", || {
+    wait::until("the mount responds", || {
         fs::read(dev.mount().join("f")).is_ok_and(|bytes| bytes == b"x")
     })?;
     ensure!(
@@ -202,12 +202,13 @@ fn kill_stop_and_start_by_name() -> Result<()> {
 }
 
 #[test]
-fn up_keeps_what_was_stored_although_the_first_up_was_killed() -> Result<()> {
+fn up_keeps_data_after_interrupted_first_up() -> Result<()> {
     let dev = Dev::new()?;
     dev.up(1, 3)?;
     files::write(&dev.mount().join("f"), b"x")?;
     dev.ok("down", &[])?;
-    // The state after a first `up` that was killed before it could record that everything serves.
+    // The state after a first `up` that was killed before it could record that the cluster is
+    // running.
     let plan = dev.root().join("cluster.json");
     let text = fs::read_to_string(&plan)?;
     fs::write(&plan, text.replace("\"served\": true", "\"served\": false"))?;
@@ -229,10 +230,10 @@ fn up_leaves_the_mount_of_another_cluster() -> Result<()> {
     // The process of a mount may know its mount point by another path.
     let place = first.dir.path().join("place");
     std::os::unix::fs::symlink("mnt", &place)?;
-    let refused = second.run("up", &["--mount", &place.display().to_string()])?;
+    let rejected = second.run("up", &["--mount", &place.display().to_string()])?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("another cluster is mounted"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("another cluster is mounted"),
+        "{rejected:?}"
     );
     files::write(&first.mount().join("f"), b"x")?;
     first.ok("down", &[])?;

@@ -1,4 +1,4 @@
-//! The command line: transfers, verbs, JSON and exit codes.
+//! The command line: transfers, subcommands, JSON and exit codes.
 
 use std::{fs, os::unix::fs::FileTypeExt as _, process::Stdio};
 
@@ -32,7 +32,7 @@ fn upload_list_download_delete() -> Result<()> {
         .enumerate()
     {
         let source = dir.join("in");
-        let back = dir.join(format!("out-{i}"));
+        let restart_after_crash = dir.join(format!("out-{i}"));
         files::write(&source, &files::noise(i as u64, size))?;
         let name = format!("/data/file {i}");
         cluster.dfsctl_ok(&[
@@ -47,9 +47,9 @@ fn upload_list_download_delete() -> Result<()> {
             "--name",
             &name,
             "--out",
-            &back.display().to_string(),
+            &restart_after_crash.display().to_string(),
         ])?;
-        ensure!(fs::read(&back)? == fs::read(&source)?, "{size} bytes");
+        ensure!(fs::read(&restart_after_crash)? == fs::read(&source)?, "{size} bytes");
     }
     let all = cluster.dfsctl_ok(&["list"])?;
     let some = cluster.dfsctl_ok(&["list", "--prefix", "/data/file 3"])?;
@@ -100,8 +100,8 @@ fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
             && fs::read(dir.join("real"))? == bytes
     );
     ensure!(fs::read(dir.join("link.tmp"))? == b"kept");
-    let refused = expect(&cluster, 1, &["download", "--name", "/f", "--out", &to("")])?;
-    ensure!(refused.stderr.contains("is a directory"), "{refused:?}");
+    let rejected = expect(&cluster, 1, &["download", "--name", "/f", "--out", &to("")])?;
+    ensure!(rejected.stderr.contains("is a directory"), "{rejected:?}");
     expect(
         &cluster,
         0,
@@ -120,7 +120,7 @@ fn a_download_replaces_a_file_and_nothing_else() -> Result<()> {
 }
 
 #[test]
-fn a_download_that_loses_its_terminal_leaves_nothing() -> Result<()> {
+fn download_cleans_up_on_sighup() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let source = cluster.scratch()?.join("in");
     let dir = cluster.scratch()?.join("downloads");
@@ -159,7 +159,7 @@ fn a_download_that_loses_its_terminal_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn what_dfsctl_uploads_the_mount_reads_and_the_other_way_round() -> Result<()> {
+fn dfsctl_and_mount_share_files() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let dir = cluster.scratch()?;
@@ -239,7 +239,7 @@ fn a_resumed_upload_completes() -> Result<()> {
 }
 
 #[test]
-fn verbs_of_the_tree() -> Result<()> {
+fn namespace_commands() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     cluster.dfsctl_ok(&["mkdir", "/d"])?;
@@ -257,36 +257,36 @@ fn verbs_of_the_tree() -> Result<()> {
         ("/link", "symbolic link"),
         ("/link/", "symbolic link"),
     ] {
-        let refused = expect(&cluster, 1, &["mv", "/h", destination])?;
-        ensure!(refused.stderr.contains(why), "{destination}: {refused:?}");
+        let rejected = expect(&cluster, 1, &["mv", "/h", destination])?;
+        ensure!(rejected.stderr.contains(why), "{destination}: {rejected:?}");
     }
     ensure!(fs::read(mount.join("link/g"))? == b"hello\n");
     cluster.dfsctl_ok(&["mv", "-T", "/h", "/link"])?;
     ensure!(fs::symlink_metadata(mount.join("link"))?.is_file());
     cluster.dfsctl_ok(&["rm", "/link"])?;
     expect(&cluster, 4, &["mkdir", "/d"])?;
-    let refused = expect(&cluster, 1, &["rm", "/d"])?;
+    let rejected = expect(&cluster, 1, &["rm", "/d"])?;
     ensure!(
-        refused.stderr.contains("rm -r"),
-        "what to do next: {refused:?}"
+        rejected.stderr.contains("rm -r"),
+        "what to do next: {rejected:?}"
     );
     fs::create_dir_all(mount.join("full/d/x"))?;
-    let refused = expect(&cluster, 1, &["mv", "/d", "/full"])?;
+    let rejected = expect(&cluster, 1, &["mv", "/d", "/full"])?;
     ensure!(
-        refused.stderr.contains("/full/d: ") && !refused.stderr.contains("rm -r"),
-        "what is in the way: {refused:?}"
+        rejected.stderr.contains("/full/d: ") && !rejected.stderr.contains("rm -r"),
+        "what is in the way: {rejected:?}"
     );
     fs::remove_dir_all(mount.join("full"))?;
-    // For local files, no dfsctl verb can help, so there must be no hint.
+    // For local files, no dfsctl command can help, so there must be no hint.
     let scratch = cluster.scratch()?.display().to_string();
     for args in [
         &["upload", "--file", &scratch, "--name", "/x"][..],
         &["download", "--name", "/d/g", "--out", &scratch],
     ] {
-        let refused = expect(&cluster, 1, args)?;
+        let rejected = expect(&cluster, 1, args)?;
         ensure!(
-            refused.stderr.contains(&scratch) && !refused.stderr.contains("hint"),
-            "{args:?}: {refused:?}"
+            rejected.stderr.contains(&scratch) && !rejected.stderr.contains("hint"),
+            "{args:?}: {rejected:?}"
         );
     }
     let endless = expect(
@@ -314,7 +314,7 @@ fn verbs_of_the_tree() -> Result<()> {
 }
 
 #[test]
-fn status_tells_who_leads_and_how_chunks_are() -> Result<()> {
+fn status_shows_leader_and_chunks() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(4).start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), &files::noise(1, 3 * CHUNK))?;
@@ -374,7 +374,7 @@ fn status_tells_who_leads_and_how_chunks_are() -> Result<()> {
 }
 
 #[test]
-fn a_copy_that_is_on_its_way_does_not_make_a_cluster_ill() -> Result<()> {
+fn in_flight_replica_does_not_degrade_health() -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()
         .meta_flag("--suspect", "60s")
@@ -384,7 +384,7 @@ fn a_copy_that_is_on_its_way_does_not_make_a_cluster_ill() -> Result<()> {
     let mut written = 0;
     // On a busy machine, some of these files may be several seconds old before the status is known.
     wait::until(
-        "a new chunk lacks a copy, and the cluster is healthy",
+        "a new chunk is under-replicated, and the cluster is healthy",
         || {
             let _ = cluster.node("storage-3").signal(libc::SIGSTOP);
             written += 1;
@@ -403,13 +403,13 @@ fn a_copy_that_is_on_its_way_does_not_make_a_cluster_ill() -> Result<()> {
 }
 
 #[test]
-fn wait_healthy_gives_up_in_time() -> Result<()> {
+fn wait_healthy_times_out() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), b"x")?;
     cluster.wait_healthy()?;
     cluster.kill("storage-1")?;
-    dfs_tests::wait::until("a copy is missed", || {
+    dfs_tests::wait::until("a chunk is under-replicated", || {
         cluster
             .status()
             .is_ok_and(|status| status["chunks"]["under_replicated"] == 1)
@@ -422,7 +422,7 @@ fn wait_healthy_gives_up_in_time() -> Result<()> {
 }
 
 #[test]
-fn mistakes_have_their_own_exit_code_and_say_what_to_do() -> Result<()> {
+fn errors_have_exit_codes_and_hints() -> Result<()> {
     ensure!(cluster::dfsctl(&["--help"])?.code == 0);
     for args in [
         &["no-such-verb"][..],

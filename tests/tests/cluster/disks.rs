@@ -22,12 +22,12 @@ use serde_json::Value;
 const NODE: &str = "storage-1";
 
 /// A file system in a file, mounted through a loop device.
-struct Loop {
+struct LoopDisk {
     at: PathBuf,
     image: PathBuf,
 }
 
-impl Loop {
+impl LoopDisk {
     fn make(dir: &Path, name: &str, size: &str) -> Result<Self> {
         let at = dir.join(name);
         let image = dir.join(format!("{name}.img"));
@@ -64,7 +64,8 @@ impl Loop {
 
     /// Makes directories unreadable, as bad sectors do. Their paths are relative to the root of the file system.
     fn damage(&self, dirs: &[PathBuf]) -> Result<()> {
-        // The file system shall only report the damage. It must be in the image in full, and read from there again.
+        // The file system must only report the corruption. The image must be fully written, and
+        // then read again.
         files::sh(
             "mount -o remount,errors=continue \"$1\" && fsfreeze --freeze \"$1\"",
             &[&self.at],
@@ -90,7 +91,7 @@ impl Loop {
     }
 }
 
-impl Drop for Loop {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
         // Must also work if the test failed and a process still has files open there.
         let _ = files::sh("umount -l \"$1\" 2>/dev/null || true", &[&self.at]);
@@ -98,11 +99,11 @@ impl Drop for Loop {
 }
 
 /// Three storage nodes, the first of which has disks of these sizes.
-fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [Loop; 2])> {
+fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [LoopDisk; 2])> {
     let mut cluster = builder.faults().expect_log("disk").describe()?;
     let dir = cluster.data_dir(NODE);
     let [one, two] =
-        [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| Loop::make(&dir, name, size));
+        [("d1", sizes[0]), ("d2", sizes[1])].map(|(name, size)| LoopDisk::make(&dir, name, size));
     let disks = [one?, two?];
     let list = disks
         .iter()
@@ -114,7 +115,7 @@ fn cluster(builder: Builder, sizes: [&str; 2]) -> Result<(Cluster, [Loop; 2])> {
     Ok((cluster, disks))
 }
 
-fn chunks(disk: &Loop) -> Result<usize> {
+fn chunks(disk: &LoopDisk) -> Result<usize> {
     Ok(
         files::sh("find \"$1\" -name '*.chunk' | wc -l", &[&disk.at])?
             .trim()
@@ -167,7 +168,7 @@ fn check(files: &[(PathBuf, String)]) -> Result<()> {
 }
 
 #[test]
-fn chunks_that_are_removed_under_a_running_node_are_missed_and_replaced() -> Result<()> {
+fn externally_deleted_chunks_are_detected_and_repaired() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("disk").start()?;
     let mount = cluster.mount()?;
     let files = fill(mount.path(), "f", 4)?;
@@ -189,7 +190,7 @@ fn chunks_that_are_removed_under_a_running_node_are_missed_and_replaced() -> Res
 }
 
 #[test]
-fn a_disk_that_takes_no_writes_any_more_fails_alone_and_its_chunks_are_replaced() -> Result<()> {
+fn read_only_disk_fails_alone_and_is_repaired() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["300M", "300M"],
@@ -213,21 +214,21 @@ fn a_disk_that_takes_no_writes_any_more_fails_alone_and_its_chunks_are_replaced(
     wait::until("it is taken out", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
     })?;
-    let told = wait::until_some("that is told", || {
+    let response = wait::until_some("the failure is reported", || {
         events(&cluster, "disk-failed").ok()?.pop()
     })?;
     ensure!(
-        told["fields"]["node"] == NODE && told["fields"]["disk"] == path,
-        "{told}"
+        response["fields"]["node"] == NODE && response["fields"]["disk"] == path,
+        "{response}"
     );
     ensure!(
-        told["fields"]["reason"]
+        response["fields"]["reason"]
             .as_str()
             .is_some_and(|reason| reason.contains("read-only")),
-        "{told}"
+        "{response}"
     );
     ensure!(cluster.dfsctl_ok(&["nodes"])?.contains("FAILED"));
-    // The next inventory reveals that the copies on the failed disk are missing.
+    // The next full chunk report shows that the replicas on the failed disk are missing.
     wait::until("everything is on the other disk", || {
         chunks(&disks[0]).is_ok_and(|count| count == 18)
     })?;
@@ -244,14 +245,14 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     let builder = Cluster::builder()
         .storages(4)
         .storage_flag("--reserve", "0")
-        .expect_log("directory of chunks");
+        .expect_log("chunk directory");
     let (mut cluster, disks) = cluster(builder, ["300M", "300M"])?;
     let mut mount = cluster.mount()?;
-    // Without the fourth node, each of the others gets a copy of every chunk.
+    // Without the fourth node, each of the others gets a replica of every chunk.
     cluster.stop("storage-4")?;
     let written = fill(mount.path(), "f", 16)?;
     cluster.wait_healthy()?;
-    // After a restart, only the inventory can tell what is missing.
+    // After a restart, only the full chunk report shows what is missing.
     cluster.stop(NODE)?;
     cluster.start(NODE)?;
     cluster.start("storage-4")?;
@@ -278,8 +279,8 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     wait::until("both are taken out", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.len() == 2)
     })?;
-    let told = events(&cluster, "disk-failed")?;
-    let reasons: Vec<&str> = told
+    let response = events(&cluster, "disk-failed")?;
+    let reasons: Vec<&str> = response
         .iter()
         .filter_map(|event| event["fields"]["reason"].as_str())
         .collect();
@@ -296,7 +297,7 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
 }
 
 #[test]
-fn a_disk_that_is_emptied_fails_and_one_that_is_back_counts_again() -> Result<()> {
+fn emptied_disk_fails_and_recovers_when_restored() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["300M", "300M"],
@@ -324,10 +325,11 @@ fn a_disk_that_is_emptied_fails_and_one_that_is_back_counts_again() -> Result<()
     wait::until("it is back", || {
         failed_disks(&cluster).is_ok_and(|failed| failed.is_empty())
     })?;
-    wait::until_some("that is told", || {
+    wait::until_some("the failure is reported", || {
         events(&cluster, "disk-returned").ok()?.pop()
     })?;
-    // Its chunks were copied to the other disk in the meantime, so one of each pair of copies is deleted.
+    // Its chunks were re-replicated to the other disk in the meantime, so one of each pair of
+    // replicas is deleted.
     wait::until("nothing is there twice", || {
         chunks(&disks[0])
             .is_ok_and(|first| chunks(&disks[1]).is_ok_and(|second| first + second == 12))
@@ -339,7 +341,7 @@ fn a_disk_that_is_emptied_fails_and_one_that_is_back_counts_again() -> Result<()
 }
 
 #[test]
-fn a_full_disk_is_no_failure_and_the_other_takes_what_comes() -> Result<()> {
+fn full_disk_is_skipped_without_failing() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["24M", "400M"],
@@ -359,7 +361,7 @@ fn a_full_disk_is_no_failure_and_the_other_takes_what_comes() -> Result<()> {
 }
 
 #[test]
-fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<()> {
+fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["200M", "200M"],
@@ -368,7 +370,7 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
     let written = fill(mount.path(), "f", 6)?;
     cluster.wait_healthy()?;
     cluster.stop(NODE)?;
-    let third = Loop::make(&cluster.data_dir(NODE), "d3", "200M")?;
+    let third = LoopDisk::make(&cluster.data_dir(NODE), "d3", "200M")?;
     let list = |paths: &[&Path]| {
         paths
             .iter()
@@ -384,7 +386,7 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
     let other = cluster.data_dir("storage-2");
     let refusals: [(&Path, &str); 3] = [
         (&copy, "is a copy of"),
-        (&disks[0].at, "is given twice"),
+        (&disks[0].at, "is listed twice"),
         (&other, "another process"),
     ];
     for (path, why) in refusals {
@@ -392,10 +394,10 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
         cluster.node(NODE).set_flag("--data-dir", &flag);
         cluster.start(NODE)?;
         cluster.node(NODE).wait_exit()?;
-        let said = logs::tail(&cluster.log(NODE), 3);
+        let output_text = logs::tail(&cluster.log(NODE), 3);
         ensure!(
-            said.contains(why) && said.contains(&path.display().to_string()),
-            "{why}: {said}"
+            output_text.contains(why) && output_text.contains(&path.display().to_string()),
+            "{why}: {output_text}"
         );
     }
     cluster.node(NODE).set_flag(
@@ -416,7 +418,7 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
     let mut more = Vec::new();
     for name in ["g", "h", "i", "j"] {
         more.extend(fill(mount.path(), name, 1)?);
-        // The last copy may follow after the file is closed.
+        // The last replica may follow after the file is closed.
         cluster.wait_healthy()?;
     }
     ensure!(chunks(&third)? >= 3, "{}", chunks(&third)?);
@@ -426,7 +428,7 @@ fn disks_are_added_while_stopped_and_foreign_ones_refuse_the_start() -> Result<(
 }
 
 #[test]
-fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() -> Result<()> {
+fn node_starts_with_missing_disks() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["200M", "200M"],
@@ -442,7 +444,7 @@ fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() ->
     cluster.start(NODE)?;
     cluster.wait_alive(3)?;
     let path = disks[0].at.display().to_string();
-    wait::until("it says so", || {
+    wait::until("the node logs the error", || {
         failed_disks(&cluster).is_ok_and(|failed| failed == [path.clone()])
     })?;
     cluster.wait_healthy()?;
@@ -453,8 +455,8 @@ fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() ->
         "mkdir \"$2\" && mv \"$1\"/* \"$2\"/",
         &[&disks[1].at, &away],
     )?;
-    wait::until("it serves nothing", || {
-        logs::tail(&cluster.log(NODE), 200).contains("it serves nothing")
+    wait::until("it cannot serve requests", || {
+        logs::tail(&cluster.log(NODE), 200).contains("it cannot serve requests")
     })?;
     wait::until("its chunks are gone", || {
         cluster
@@ -480,27 +482,28 @@ fn a_node_starts_without_a_disk_that_is_gone_and_serves_nothing_without_any() ->
 
 const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 
-/// A cluster that places copies on every node, even on one that was silent for a moment.
-fn patient() -> Builder {
+/// A cluster that places replicas on every node, even on one that was briefly unresponsive.
+fn tolerant_cluster() -> Builder {
     let builder = Cluster::builder().faults().expect_log("disk");
     builder
         .meta_flag("--suspect", "60s")
         .meta_flag("--dead", "120s")
 }
 
-/// Whether the leader knows that each node has lost a copy, according to its log from byte `start` on.
+/// Whether the leader knows that each node has lost a replica, according to its log from byte
+/// `start` on.
 fn knows_losses(cluster: &Cluster, start: usize) -> Result<bool> {
     let log = fs::read_to_string(cluster.log(&cluster.leader()?))?;
     let log = log.get(start..).unwrap_or_default();
-    let told = |node: u32| {
+    let response = |node: u32| {
         log.lines()
             .any(|line| line.contains("are lost") && line.contains(&format!("node={node} ")))
     };
-    Ok((1..=3).all(told))
+    Ok((1..=3).all(response))
 }
 
-/// A program that writes a file of one chunk, whose copies are all lost before the program closes the file. It does so
-/// when its input ends.
+/// A process that writes a file of one chunk, whose replicas are all lost before the process closes
+/// the file. It closes the file when its input ends.
 fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
     let mut writer = files::start_writer(&mount.join("f"))?;
     writer
@@ -508,7 +511,7 @@ fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
         .as_mut()
         .context("a pipe")?
         .write_all(&files::noise(1, CHUNK))?;
-    wait::until("every copy is stored", || {
+    wait::until("every replica is stored", || {
         cluster.count_chunk_files().is_ok_and(|count| count == 3)
     })?;
     for node in NODES {
@@ -524,11 +527,11 @@ fn write_and_lose(cluster: &Cluster, mount: &Mount) -> Result<Child> {
 }
 
 fn fails_to_close(writer: Child) -> Result<()> {
-    let said = writer.wait_with_output()?;
-    let text = String::from_utf8_lossy(&said.stderr);
+    let output_text = writer.wait_with_output()?;
+    let text = String::from_utf8_lossy(&output_text.stderr);
     ensure!(
-        !said.status.success() && text.contains("Input/output error"),
-        "{said:?}"
+        !output_text.status.success() && text.contains("Input/output error"),
+        "{output_text:?}"
     );
     Ok(())
 }
@@ -544,8 +547,8 @@ fn bring_back(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_file_that_all_disks_have_lost_is_not_acknowledged_by_the_next_leader_either() -> Result<()> {
-    let mut cluster = patient().metas(3).start()?;
+fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
+    let mut cluster = tolerant_cluster().metas(3).start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     let writer = write_and_lose(&cluster, &mount)?;
     let leader = cluster.leader()?;
@@ -567,8 +570,8 @@ fn a_file_that_all_disks_have_lost_is_not_acknowledged_by_the_next_leader_either
 }
 
 #[test]
-fn nor_is_it_by_the_only_metadata_node_after_a_restart() -> Result<()> {
-    let mut cluster = patient().start()?;
+fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
+    let mut cluster = tolerant_cluster().start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     let writer = write_and_lose(&cluster, &mount)?;
     let leader = cluster.leader()?;
@@ -590,20 +593,20 @@ fn nor_is_it_by_the_only_metadata_node_after_a_restart() -> Result<()> {
 }
 
 #[test]
-fn a_file_whose_disks_are_back_before_its_writer_gives_up_is_whole() -> Result<()> {
-    let mut cluster = patient().start()?;
+fn close_succeeds_when_disks_return_before_deadline() -> Result<()> {
+    let mut cluster = tolerant_cluster().start()?;
     let mount = cluster.mount()?;
     let mut writer = write_and_lose(&cluster, &mount)?;
     drop(writer.stdin.take());
     bring_back(&cluster)?;
-    let said = writer.wait_with_output()?;
-    ensure!(said.status.success(), "{said:?}");
+    let output_text = writer.wait_with_output()?;
+    ensure!(output_text.status.success(), "{output_text:?}");
     ensure!(fs::read(mount.join("f"))? == files::noise(1, CHUNK));
     cluster.wait_healthy()?;
     cluster.finish([mount])
 }
 
-/// Threads of a process that wait in the kernel, where no signal reaches them.
+/// Threads of a process that are in uninterruptible sleep.
 fn stuck(pid: u32) -> BTreeSet<PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -618,7 +621,7 @@ fn stuck(pid: u32) -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> {
+fn startup_error_names_zombie_holding_the_lock() -> Result<()> {
     let (mut cluster, disks) = cluster(
         Cluster::builder().storage_flag("--reserve", "0"),
         ["100M", "100M"],
@@ -636,7 +639,7 @@ fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> 
         let mut command = process::command(&bins::path("dfs-storage")?);
         Ok(command.args(args).stderr(fs::File::create(&log)?).spawn()?)
     };
-    let says = |what: &str| {
+    let contains_text = |what: &str| {
         let named = format!("probably by process {pid}:");
         wait::until(what, || {
             fs::read_to_string(&log).is_ok_and(|log| log.contains(what) && log.contains(&named))
@@ -667,11 +670,11 @@ fn a_start_names_the_killed_process_that_still_waits_for_a_disk() -> Result<()> 
         .position(|arg| *arg == "--listen")
         .context("an address")?
         + 1;
-    says(args[listen])?;
+    contains_text(args[listen])?;
     let mut elsewhere = args.clone();
     elsewhere[listen] = "127.0.0.1:0";
     let mut third = start(&elsewhere)?;
-    says("data directory")?;
+    contains_text("data directory")?;
     drop(frozen);
     ensure!(!second.wait()?.success() && !third.wait()?.success());
     cluster.node(NODE).wait_exit()?;

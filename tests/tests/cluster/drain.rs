@@ -61,11 +61,11 @@ fn until_state(cluster: &Cluster, name: &str, state: &str) -> Result<()> {
     })
 }
 
-fn refused(cluster: &Cluster, args: &[&str]) -> Result<Output> {
+fn rejected(cluster: &Cluster, args: &[&str]) -> Result<Output> {
     let output = cluster.dfsctl(args)?;
     ensure!(
         output.code == 1,
-        "dfsctl {args:?} is to be refused: {output:?}"
+        "dfsctl {args:?} must be rejected: {output:?}"
     );
     Ok(output)
 }
@@ -75,7 +75,7 @@ fn dry_run(cluster: &Cluster, verb: &str, name: &str) -> Result<Value> {
     let outlook: Value =
         serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     let is_refused = verb == "remove"
-        && outlook["obstacles"]
+        && outlook["blockers"]
             .as_array()
             .is_some_and(|why| !why.is_empty());
     ensure!(
@@ -126,16 +126,16 @@ fn while_writing(
 }
 
 #[test]
-fn what_becomes_of_writes_is_told_although_the_node_holds_nothing() -> Result<()> {
+fn preview_reports_write_impact_for_empty_node() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let outlook = dry_run(&cluster, "drain", "storage-1")?;
-    let told = outlook["warnings"][0].as_str().unwrap_or_default();
+    let response = outlook["warnings"][0].as_str().unwrap_or_default();
     ensure!(
-        told.contains("2 other nodes are") && told.contains("has 2 copies of 3"),
+        response.contains("2 other nodes are") && response.contains("has 2 copies of 3"),
         "{outlook}"
     );
     ensure!(
-        outlook["impact"]["holds"]["chunks"] == 0 && outlook["obstacles"] == serde_json::json!([]),
+        outlook["impact"]["stored"]["chunks"] == 0 && outlook["blockers"] == serde_json::json!([]),
         "{outlook}"
     );
     let words = cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
@@ -145,7 +145,7 @@ fn what_becomes_of_writes_is_told_although_the_node_holds_nothing() -> Result<()
     );
     let words = cluster.dfsctl_ok(&["node", "maintenance", "storage-2", "--dry-run"])?;
     ensure!(
-        words.contains("1 other node is") && words.contains("writes are refused"),
+        words.contains("1 other node is") && words.contains("writes are rejected"),
         "{words}"
     );
     cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
@@ -153,7 +153,7 @@ fn what_becomes_of_writes_is_told_although_the_node_holds_nothing() -> Result<()
 }
 
 #[test]
-fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
+fn node_drains_under_load_and_cannot_rejoin_after_removal() -> Result<()> {
     let builder = Cluster::builder()
         .storages(5)
         .faults()
@@ -172,7 +172,7 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
         "{outlook}"
     );
     ensure!(
-        outlook["obstacles"] == serde_json::json!([])
+        outlook["blockers"] == serde_json::json!([])
             && node(&cluster, "storage-1")?["state"] == "alive"
     );
 
@@ -183,12 +183,12 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
     cluster.wait_healthy()?;
     let drained = node(&cluster, "storage-1")?;
     ensure!(
-        drained["rests_chunks"] == 0 && drained["state"] == "draining",
+        drained["drain_remaining_chunks"] == 0 && drained["state"] == "draining",
         "{drained}"
     );
     ensure!(
         drained["chunk_count"].as_u64() > Some(0),
-        "its copies still serve: {drained}"
+        "its replicas are still readable: {drained}"
     );
     ensure!(
         cluster
@@ -215,7 +215,7 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
         node(&cluster, "storage-1").is_err(),
         "it is not listed any more"
     );
-    refused(&cluster, &["node", "undrain", "storage-1"])?;
+    rejected(&cluster, &["node", "undrain", "storage-1"])?;
     cluster.start("storage-1")?;
     ensure!(
         !cluster.node("storage-1").wait_exit()?.success(),
@@ -240,7 +240,7 @@ fn a_node_is_emptied_under_load_removed_and_cannot_come_back() -> Result<()> {
 
 #[test]
 fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result<()> {
-    // With a smaller quorum, copies that come late are recorded at once, and then the node is not needed.
+    // With a smaller quorum, late replicas are recorded at once, and then the node is not needed.
     let mut cluster = Cluster::builder()
         .storages(4)
         .meta_flag("--write-quorum", "3")
@@ -253,10 +253,10 @@ fn a_node_with_chunks_of_a_file_that_is_being_written_is_not_drained() -> Result
         node(&cluster, "storage-1").is_ok_and(|node| node["chunk_count"].as_u64() > Some(0))
     })?;
     cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
-    wait::until("they are told", || {
-        node(&cluster, "storage-1").is_ok_and(|node| node["rests_chunks"].as_u64() > Some(0))
+    wait::until("the uncommitted chunks are reported", || {
+        node(&cluster, "storage-1").is_ok_and(|node| node["drain_remaining_chunks"].as_u64() > Some(0))
     })?;
-    let output = refused(&cluster, &["node", "remove", "storage-1"])?;
+    let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(output.stderr.contains("is not drained yet"), "{output:?}");
     files::close(file)?;
     until_admin(&cluster, "storage-1", "drained")?;
@@ -290,7 +290,7 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
     wait::until("only its reader keeps it", || {
         cluster
             .status()
-            .is_ok_and(|status| status["space_held"]["pinned"]["versions"] == 1)
+            .is_ok_and(|status| status["reclaimable"]["pinned"]["versions"] == 1)
     })?;
     for name in ["storage-4", "storage-5", "storage-6"] {
         cluster.start(name)?;
@@ -306,13 +306,13 @@ fn a_removed_file_that_is_open_outlives_its_nodes() -> Result<()> {
         );
     }
     file.read_to_end(&mut got)?;
-    ensure!(got == content, "the reader goes on with its version");
+    ensure!(got == content, "the reader keeps its version");
     drop(file);
     cluster.finish([mount])
 }
 
 #[test]
-fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
+fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
@@ -327,9 +327,9 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "2M"])?;
     cluster.dfsctl_ok(&["node", "drain", "storage-2"])?;
-    let rests = |cluster: &Cluster| node(cluster, "storage-2").ok()?["rests_chunks"].as_u64();
+    let rests = |cluster: &Cluster| node(cluster, "storage-2").ok()?["drain_remaining_chunks"].as_u64();
     let begun = rests(&cluster).context("it rests on it")?;
-    wait::until("some copies are made", || {
+    wait::until("some replicas are created", || {
         rests(&cluster).is_some_and(|left| left < begun)
     })?;
     ensure!(
@@ -347,11 +347,11 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
     cluster.start(&leader)?;
     let left = wait::until_some("it is still drained", || rests(&cluster))?;
     ensure!(left > 0 && left < begun, "{left} of {begun}");
-    wait::until("copying goes on", || {
+    wait::until("the drain continues", || {
         rests(&cluster).is_some_and(|now| now < left)
     })?;
 
-    // The drain is cancelled. The copies made so far are surplus and are deleted.
+    // The drain is cancelled. The replicas created so far are in excess and are deleted.
     cluster.dfsctl_ok(&["node", "undrain", "storage-2"])?;
     ensure!(node(&cluster, "storage-2")?["state"] == "alive");
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
@@ -361,7 +361,7 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
             .ok()
             .and_then(|text| serde_json::from_str::<Value>(&text).ok())
             .unwrap_or_default();
-        status["over_replicated"] == 0 && status["lacking"]["copies"] == 0
+        status["over_replicated"] == 0 && status["remaining"]["replicas"] == 0
     })?;
     ensure!(events(&cluster, "drain-cancelled")?.len() == 1);
 
@@ -380,7 +380,7 @@ fn a_drain_is_taken_back_on_its_way_and_survives_its_leader() -> Result<()> {
 }
 
 #[test]
-fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<()> {
+fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
         .expect_log("was removed from the cluster for good");
@@ -392,12 +392,12 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
     store(&mount, 3)?;
     cluster.wait_healthy()?;
     let drain = dry_run(&cluster, "drain", "storage-3")?;
-    let obstacle = drain["obstacles"][0].as_str().unwrap_or_default();
+    let obstacle = drain["blockers"][0].as_str().unwrap_or_default();
     ensure!(
-        obstacle.starts_with("every chunk needs 3 copies, but only 2 other nodes"),
+        obstacle.starts_with("every chunk needs 3 replicas, but only 2 other nodes"),
         "{drain}"
     );
-    let output = refused(&cluster, &["node", "remove", "storage-3"])?;
+    let output = rejected(&cluster, &["node", "remove", "storage-3"])?;
     ensure!(
         output.stderr.contains("is in service: drain it first"),
         "{output:?}"
@@ -415,14 +415,15 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
         cluster.kill(name)?;
         until_state(cluster, name, "dead")?;
         ensure!(
-            refused(cluster, &["node", "drain", name])?
+            rejected(cluster, &["node", "drain", name])?
                 .stderr
                 .contains("is dead: there is nothing to copy")
         );
         Ok(())
     };
 
-    // With three copies, a removal endangers nothing. With two, it endangers everything, but loses nothing.
+    // With three replicas, a removal endangers nothing. With two, it endangers everything, but
+    // loses nothing.
     let impact = &dry_run(&cluster, "remove", "storage-3")?["impact"];
     ensure!(
         impact["endangered"]["chunks"] == 0 && impact["endangered_paths"] == serde_json::json!([]),
@@ -442,20 +443,21 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
         impact["endangered_files"] == 3 && impact["lost"]["chunks"] == 0,
         "{impact}"
     );
-    let words = refused(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
+    let words = rejected(&cluster, &["node", "remove", "storage-3", "--dry-run"])?.stdout;
     ensure!(
         words.contains("endangered: /f1") && !words.contains("LOST"),
         "{words}"
     );
 
-    // A dead node can be removed only if the others have enough copies. A single remaining copy is not enough.
+    // A dead node can be removed only if the others have enough replicas. A single remaining
+    // replica is not enough.
     kill(&mut cluster, "storage-2")?;
-    let output = refused(&cluster, &["node", "remove", "storage-1"])?;
+    let output = rejected(&cluster, &["node", "remove", "storage-1"])?;
     ensure!(
         output.stderr.contains("the only other copies of 6 chunks"),
         "{output:?}"
     );
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--lose"])?;
+    let words = cluster.dfsctl_ok(&["node", "remove", "storage-1", "--force"])?;
     ensure!(
         words.contains("removed although it holds the only other copies of 6 chunks"),
         "{words}"
@@ -469,7 +471,7 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
         lost["impact"]["lost_paths"] == serde_json::json!(["/f0", "/f1", "/f2"]),
         "{lost}"
     );
-    let output = refused(&cluster, &["node", "remove", "storage-3"])?;
+    let output = rejected(&cluster, &["node", "remove", "storage-3"])?;
     ensure!(
         output.stdout.contains("LOST: /f1")
             && output
@@ -479,23 +481,23 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
     );
     ensure!(
         node(&cluster, "storage-3")?["state"] == "alive",
-        "a refusal changes nothing"
+        "a rejected removal changes nothing"
     );
 
-    let output = refused(&cluster, &["node", "remove", "storage-3", "--lose"])?;
+    let output = rejected(&cluster, &["node", "remove", "storage-3", "--force"])?;
     ensure!(
         output
             .stderr
-            .contains("answers, and has the only readable copies of 6 chunks"),
+            .contains("is responding and has the only readable replicas of 6 chunks"),
         "{output:?}"
     );
     cluster.stop("storage-3")?;
-    wait::until("storage-3 is silent", || {
+    wait::until("storage-3 is unresponsive", || {
         node(&cluster, "storage-3").is_ok_and(|node| node["state"] != "alive")
     })?;
 
     // The dead node has the same chunks, but they count as lost when the last live node is removed.
-    let words = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--lose"])?;
+    let words = cluster.dfsctl_ok(&["node", "remove", "storage-3", "--force"])?;
     ensure!(
         words.contains("LOST: /f0") && words.contains("storage-3 was removed"),
         "{words}"
@@ -509,12 +511,12 @@ fn a_removal_that_loses_something_says_what_and_must_be_told_twice() -> Result<(
             && removed[1]["severity"] == "error",
         "{removed:?}"
     );
-    refused(&cluster, &["node", "remove", "storage-2"])?;
+    rejected(&cluster, &["node", "remove", "storage-2"])?;
 
     // This node was not removed and has all chunks.
     cluster.start("storage-2")?;
     until_state(&cluster, "storage-2", "alive")?;
-    wait::until("its copies count again", || {
+    wait::until("its replicas are live again", || {
         cluster
             .status()
             .is_ok_and(|status| status["chunks"]["missing"] == 0 && status["chunks"]["total"] == 6)
@@ -532,7 +534,7 @@ fn repairs(cluster: &Cluster) -> Result<u64> {
 }
 
 #[test]
-fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()> {
+fn maintenance_defers_repair_until_it_expires() -> Result<()> {
     // If another node were suspect for a moment, there would be something to repair.
     let builder = Cluster::builder()
         .storages(4)
@@ -575,15 +577,15 @@ fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()>
     let dead_ms = cluster.status()?["settings"]["dead_ms"]
         .as_u64()
         .context("dead_ms")?;
-    wait::until("it is silent for longer than the dead are", || {
-        node(&cluster, "storage-1").is_ok_and(|node| node["silent_ms"].as_u64() > Some(dead_ms * 2))
+    wait::until("the node is down for longer than the dead timeout", || {
+        node(&cluster, "storage-1").is_ok_and(|node| node["last_seen_ms"].as_u64() > Some(dead_ms * 2))
     })?;
     let silent = node(&cluster, "storage-1")?;
     ensure!(
         silent["state"] == "suspect" && silent["admin"] == "maintenance",
         "{silent}"
     );
-    // `status` exits with 0, because the administrator expects this silence.
+    // `status` exits with 0, because the node is in maintenance.
     let words = cluster.dfsctl_ok(&["status"])?;
     ensure!(
         words.contains("storage-1 is in maintenance until 2")
@@ -603,7 +605,7 @@ fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()>
     ensure!(repairs(&cluster)? == before, "nothing was to be copied");
     let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
     ensure!(
-        status["over_replicated"] == 0 && status["lacking"]["copies"] == 0,
+        status["over_replicated"] == 0 && status["remaining"]["replicas"] == 0,
         "{status}"
     );
 
@@ -611,7 +613,7 @@ fn silence_in_maintenance_is_not_repaired_until_its_time_is_over() -> Result<()>
     cluster.dfsctl_ok(&["node", "maintenance", "storage-1", "--for", "4s"])?;
     cluster.kill("storage-1")?;
     until_state(&cluster, "storage-1", "dead")?;
-    refused(&cluster, &["node", "drain", "storage-1", "--dry-run"])?;
+    rejected(&cluster, &["node", "drain", "storage-1", "--dry-run"])?;
     cluster.wait_healthy()?;
     wait::until("what it had is copied", || {
         repairs(&cluster).is_ok_and(|count| count > before)
@@ -637,7 +639,7 @@ fn store_one(mount: &Mount, i: u64) -> Result<()> {
 
 /// An empty node joins full ones. Files are written, and a storage node and a leader die, but nothing is lost.
 #[test]
-fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
+fn rebalance_fills_new_node() -> Result<()> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
@@ -679,7 +681,7 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     };
     let before = status(&cluster)?;
     ensure!(
-        before["running"] == false && before["even"] == false && before["started_ns"] == 0,
+        before["running"] == false && before["balanced"] == false && before["started_ns"] == 0,
         "{before}"
     );
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "16M"])?;
@@ -689,12 +691,12 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     })?;
     let some = status(&cluster)?;
     ensure!(
-        some["running"] == true && some["even"] == false,
+        some["running"] == true && some["balanced"] == false,
         "a quarter of 16 MiB/s moves 50 MiB in no time: {some}"
     );
 
-    // While the new node is silent, the others are evenly filled among themselves. The rebalance must not end because
-    // of this.
+    // While the new node is unresponsive, the others are balanced among themselves. The rebalance
+    // must not end because of this.
     cluster.stop("storage-4")?;
     wait::until("it is missed", || {
         cluster.status().is_ok_and(|status| {
@@ -707,13 +709,13 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     })?;
     cluster.start("storage-4")?;
     cluster.wait_alive(4)?;
-    let back = status(&cluster)?;
-    ensure!(back["running"] == true, "{back}");
+    let restart_after_crash = status(&cluster)?;
+    ensure!(restart_after_crash["running"] == true, "{restart_after_crash}");
 
     // A stopped rebalance continues when it is started again. A new leader continues it automatically.
     let text = cluster.dfsctl_ok(&["rebalance", "stop"])?;
     ensure!(
-        text.starts_with("not running; the last one ended at "),
+        text.starts_with("no rebalance is running; the last one ended at "),
         "{text}"
     );
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
@@ -724,7 +726,7 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
     wait::until("all nodes are even", || {
-        status(&cluster).is_ok_and(|status| status["running"] == false && status["even"] == true)
+        status(&cluster).is_ok_and(|status| status["running"] == false && status["balanced"] == true)
     })?;
     cluster.start(&leader)?;
     ensure!(
@@ -741,7 +743,7 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
             .context("in service")?;
         node["bytes"].as_u64().context("bytes")
     };
-    // 12 files of 1.5 chunks, three copies, four nodes.
+    // 12 files of 1.5 chunks, three replicas, four nodes.
     let mean = 12 * 3 * 3 * CHUNK as u64 / 2 / 4;
     for name in ["storage-1", "storage-2", "storage-3", "storage-4"] {
         let bytes = held(name)?;
@@ -751,12 +753,12 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
         );
     }
     cluster.wait_healthy()?;
-    // If a leader dies after ordering the deletion of a copy, the copy counts again once an inventory reports it, and
-    // is dropped later.
+    // If a leader dies after scheduling the deletion of a replica, the replica is live again once a
+    // chunk report lists it, and is deleted later.
     let mut repair = Value::Null;
-    let none_too_many = wait::until("no copy is one too many", || {
-        let said = cluster.dfsctl_ok(&["repair", "status", "--json"]).ok();
-        repair = said
+    let none_too_many = wait::until("there are no excess replicas", || {
+        let output_text = cluster.dfsctl_ok(&["repair", "status", "--json"]).ok();
+        repair = output_text
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
         repair["over_replicated"] == 0
@@ -765,20 +767,20 @@ fn a_new_node_is_filled_until_all_are_even() -> Result<()> {
     mount.remount()?;
     read_all(&mount, 12)?;
     let mut fsck = Value::Null;
-    let only_wanted = wait::until("only the wanted copies are left", || {
-        let said = cluster.dfsctl_ok(&["fsck", "--verify", "--json"]).ok();
-        fsck = said
+    let only_wanted = wait::until("only the target number of replicas is left", || {
+        let output_text = cluster.dfsctl_ok(&["fsck", "--verify", "--json"]).ok();
+        fsck = output_text
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default();
-        fsck["files"] == 12 && fsck["copies"] == 24 * 3
+        fsck["files"] == 12 && fsck["replicas"] == 24 * 3
     });
     only_wanted.with_context(|| fsck.to_string())?;
     cluster.finish([mount])
 }
 
-/// All copies are in one rack when another one is added, and later the nodes get other racks.
+/// All replicas are in one rack when another one is added, and later the nodes get other racks.
 #[test]
-fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
+fn replicas_spread_to_new_racks() -> Result<()> {
     let builder = Cluster::builder()
         .storages(5)
         .faults()
@@ -797,7 +799,7 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
     store(&mount, 6)?;
     cluster.wait_healthy()?;
     let badly_spread =
-        |cluster: &Cluster| cluster.status().ok()?["badly_spread"]["chunks"].as_u64();
+        |cluster: &Cluster| cluster.status().ok()?["misplaced"]["chunks"].as_u64();
     wait::until("one rack is as good as it gets", || {
         badly_spread(&cluster) == Some(0)
     })?;
@@ -810,7 +812,7 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
     })?;
     let words = cluster.dfsctl_ok(&["status"])?;
     ensure!(
-        words.contains("12 chunks are closer together")
+        words.contains("12 chunks share a failure domain")
             && words.contains("`dfsctl rebalance start`"),
         "{words}"
     );
@@ -821,7 +823,7 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
             let status: Value = status
                 .and_then(|text| serde_json::from_str(&text).ok())
                 .unwrap_or_default();
-            status["running"] == false && status["badly_spread"]["chunks"] == 0
+            status["running"] == false && status["misplaced"]["chunks"] == 0
         })
     };
     spread(&cluster)?;
@@ -838,7 +840,7 @@ fn copies_are_spread_over_racks_that_are_added_or_named_later() -> Result<()> {
     })?;
     spread(&cluster)?;
     cluster.wait_healthy()?;
-    // Only one node is in rack b, so it has a copy of every chunk.
+    // Only one node is in rack b, so it has a replica of every chunk.
     wait::until("every chunk is in each rack", || {
         cluster
             .chunk_files("storage-4")

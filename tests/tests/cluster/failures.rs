@@ -1,4 +1,5 @@
-//! Processes die while programs use the cluster. No program sees an error, and nothing acknowledged is lost.
+//! Servers die while applications use the cluster. No application sees an error, and nothing
+//! acknowledged is lost.
 
 use std::{
     fs::{self, File},
@@ -53,7 +54,7 @@ fn until_under_way(copy: &mut Child, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads all files of a tree repeatedly until told to stop, and compares each with its original.
+/// Reads all files of a tree repeatedly until stopped, and compares each with its original.
 fn read_loop(source: &Path, copy: &Path, stop: &AtomicBool) -> Result<u32> {
     let mut rounds = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -157,7 +158,7 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
         until_all_follow(&cluster)?;
     }
 
-    // A follower that is away falls behind with every write, and `status` shows that.
+    // A follower that is down falls behind with every write, and `status` shows its lag.
     let follower = if cluster.leader()? == "meta-1" {
         "meta-2"
     } else {
@@ -172,7 +173,7 @@ fn writes_wait_for_the_next_leader() -> Result<()> {
             .find(|member| member["name"] == follower)?["lag"]
             .as_u64()
     };
-    let before = wait::until_some("its lag is told", lag)?;
+    let before = wait::until_some("the lag is reported", lag)?;
     files::write(&mount.join("missed"), b"z")?;
     wait::until("its lag has grown", || lag() > Some(before))?;
     cluster.start(follower)?;
@@ -196,7 +197,7 @@ fn until_all_follow(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn without_storage_nodes_a_write_fails_in_time_and_df_answers() -> Result<()> {
+fn write_times_out_and_df_responds_without_storage() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=5s")?;
     files::write(&mount.join("before"), b"x")?;
@@ -237,7 +238,7 @@ fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
     })?;
     ensure!(
         fs::read(mount.join("before"))? == b"x",
-        "one copy is enough to read"
+        "one replica is enough to read"
     );
     cluster.start_all()?;
     files::write(&mount.join("f"), b"y")?;
@@ -245,8 +246,8 @@ fn without_a_write_quorum_a_write_fails_in_time() -> Result<()> {
 }
 
 #[test]
-fn a_file_whose_bytes_are_out_of_reach_is_not_acknowledged() -> Result<()> {
-    // A node that is suspect when a chunk is placed gets no copy.
+fn close_fails_when_replicas_are_unreachable() -> Result<()> {
+    // A node that is suspect when a chunk is placed gets no replica.
     let mut cluster = Cluster::builder()
         .meta_flag("--suspect", "5s")
         .meta_flag("--dead", "8s")
@@ -258,7 +259,7 @@ fn a_file_whose_bytes_are_out_of_reach_is_not_acknowledged() -> Result<()> {
     let mut input = writer.stdin.take().context("a pipe")?;
     // The chunks are stored while the file is still open. Then every node that holds them dies.
     input.write_all(&bytes)?;
-    wait::until("every copy is stored", || {
+    wait::until("every replica is stored", || {
         cluster.count_chunk_files().is_ok_and(|count| count == 9)
     })?;
     for node in ["storage-1", "storage-2", "storage-3"] {
@@ -272,11 +273,11 @@ fn a_file_whose_bytes_are_out_of_reach_is_not_acknowledged() -> Result<()> {
         })
     })?;
     drop(input);
-    let said = writer.wait_with_output()?;
-    let text = String::from_utf8_lossy(&said.stderr);
+    let output_text = writer.wait_with_output()?;
+    let text = String::from_utf8_lossy(&output_text.stderr);
     ensure!(
-        !said.status.success() && text.contains("Input/output error"),
-        "{said:?}"
+        !output_text.status.success() && text.contains("Input/output error"),
+        "{output_text:?}"
     );
     wait::until("nothing of it is visible", || {
         fs::metadata(mount.join("f")).is_err()
@@ -291,7 +292,7 @@ fn is_dead(node: &Value) -> bool {
 }
 
 #[test]
-fn without_metadata_the_mount_answers_with_an_error_and_recovers() -> Result<()> {
+fn mount_fails_without_metadata_and_recovers() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=4s")?;
     let bytes = files::noise(1, CHUNK);
@@ -321,9 +322,9 @@ fn a_file_that_could_not_be_written_leaves_no_name() -> Result<()> {
     let mut file = File::create(mount.join("f"))?;
     file.write_all(b"half")?;
     cluster.kill("meta-1")?;
-    ensure!(files::close(file).is_err(), "nobody can publish it");
-    // Each attempt takes the full timeout. Afterwards, everything that the mount wanted to tell the cluster has failed
-    // once.
+    ensure!(files::close(file).is_err(), "the file cannot be committed");
+    // Each attempt takes the full timeout. Afterwards, every pending request of the mount has
+    // failed once.
     for name in ["g", "h", "i"] {
         ensure!(files::errno(File::create(mount.join(name))) == libc::EIO);
     }
@@ -432,7 +433,7 @@ fn damaged_bytes_on_disk_are_never_returned() -> Result<()> {
     files::write(&mount.join("f"), &bytes)?;
     cluster.wait_healthy()?;
     mount.stop()?;
-    // Damages two of three copies of every chunk behind the backs of the nodes.
+    // Corrupts two of the three replicas of every chunk on disk.
     for name in ["storage-1", "storage-2"] {
         let script = "find \"$1\" -name '*.chunk' -type f | while read -r f; do \
                       printf 'DAMAGE' | dd of=\"$f\" bs=1 seek=100000 conv=notrunc status=none; done; \
@@ -444,7 +445,7 @@ fn damaged_bytes_on_disk_are_never_returned() -> Result<()> {
     mount.start_again()?;
     ensure!(
         fs::read(mount.join("f"))? == bytes,
-        "the good copy is found"
+        "the intact replica is found"
     );
     cluster.finish([mount])
 }

@@ -41,21 +41,21 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["kept"]);
     ensure!(fs::read(mount.join("kept"))? == kept);
-    // What the failed writes stored is garbage. Its space is freed automatically.
+    // The chunks of the failed writes are garbage. Their space is freed automatically.
     wait::until("there is space again", || {
         files::write(&mount.join("fits"), &files::noise(4, 3 * CHUNK)).is_ok()
     })?;
-    // The remains of a failed write are deleted a while later, which makes room for another one.
+    // The chunks of a failed write are deleted a while later, which frees space for another write.
     let mut names = 0..;
     let mut is_refused = false;
-    wait::until("it takes no more and says so", || {
+    wait::until("writes fail with ENOSPC", || {
         let name = format!("more{}", names.next().unwrap_or(0));
         is_refused |= files::write(&mount.join(name), &files::noise(5, CHUNK)).is_err();
         let full = cluster.dfsctl(&["status"]);
         is_refused && full.is_ok_and(|full| full.code == 5 && full.stdout.contains("writes fail"))
     })?;
     fs::remove_file(mount.join("fits"))?;
-    wait::until("the trash makes room", || {
+    wait::until("evicting the trash frees space", || {
         cluster
             .dfsctl(&["status"])
             .is_ok_and(|status| status.code == 0)
@@ -64,7 +64,7 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
 }
 
 #[test]
-fn a_metadata_node_goes_on_after_its_disk_was_full() -> Result<()> {
+fn metadata_node_recovers_from_full_disk() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--snapshot-threshold", "100")
         .faults()
@@ -131,9 +131,9 @@ fn deleted_files_give_their_space_back() -> Result<()> {
 }
 
 #[test]
-fn a_write_waits_for_the_space_of_what_was_just_removed() -> Result<()> {
-    // When space is needed, deletion waits only for a round of lease renewals instead of the grace time. There are six
-    // renewals per lease period.
+fn write_waits_for_reclaimable_space() -> Result<()> {
+    // When space is needed, deletion waits only for a round of lease renewals instead of the grace
+    // period. There are six renewals per lease period.
     let mut cluster = Cluster::builder()
         .storage_flag("--capacity", "64MiB")
         .storage_flag("--reserve", "0")
@@ -183,13 +183,13 @@ fn a_file_whose_writes_have_failed_can_be_emptied_while_it_is_open() -> Result<(
     cluster.finish([mount])
 }
 
-/// Restores the metadata while the disk of a storage node has no free block. `probe` is the content of the file with
-/// which the node has last tested the disk.
-fn restored_beside_a_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
+/// Restores the metadata while the disk of a storage node has no free block. `probe` is the content
+/// of the node's last disk probe file.
+fn restore_with_full_disk(probe: &str) -> Result<(Cluster, Mount)> {
     let mut cluster = Cluster::builder()
         .faults()
         .storage_flag("--reserve", "0")
-        .expect_log("no data directory has space")
+        .expect_log("every data directory is full")
         .describe()?;
     cluster.small_disk(FULL, 64 << 20)?;
     cluster.start_all()?;
@@ -237,8 +237,8 @@ fn knows_the_restore(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn a_full_storage_node_goes_on_after_a_restore() -> Result<()> {
-    let (cluster, mount) = restored_beside_a_full_disk("takes a block")?;
+fn full_storage_node_rejoins_after_restore() -> Result<()> {
+    let (cluster, mount) = restore_with_full_disk("takes a block")?;
     wait::until("it notes the restore", || knows_the_restore(&cluster))?;
     cluster.wait_healthy()?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, 100_000));
@@ -246,10 +246,10 @@ fn a_full_storage_node_goes_on_after_a_restore() -> Result<()> {
 }
 
 #[test]
-fn a_storage_node_without_a_free_block_serves_what_it_has_after_a_restore() -> Result<()> {
-    let (mut cluster, mount) = restored_beside_a_full_disk("")?;
-    wait::until("it says so", || {
-        logs::tail(&cluster.log(FULL), 200).contains("no data directory has space")
+fn storage_node_without_free_blocks_serves_reads_after_restore() -> Result<()> {
+    let (mut cluster, mount) = restore_with_full_disk("")?;
+    wait::until("the node logs the error", || {
+        logs::tail(&cluster.log(FULL), 200).contains("every data directory is full")
     })?;
     ["storage-2", "storage-3"]
         .into_iter()

@@ -1,4 +1,4 @@
-//! Effects of closing, duplicating and replacing open files, and of the death of their programs.
+//! Effects of closing, duplicating and replacing open files, and of the death of their processes.
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,7 @@ use dfs_tests::{
 };
 
 #[test]
-fn a_program_that_starts_another_while_it_writes_goes_on() -> Result<()> {
+fn writes_continue_after_spawning_a_child() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("f"), b"")?;
@@ -61,7 +61,7 @@ fn shell_redirects() -> Result<()> {
 }
 
 #[test]
-fn close_of_a_duplicate_publishes_and_writes_go_on() -> Result<()> {
+fn closing_a_duplicate_commits_and_writes_continue() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let other = cluster.mount()?;
@@ -93,7 +93,7 @@ fn a_forked_child_that_exits_does_not_end_the_parents_file() -> Result<()> {
 }
 
 #[test]
-fn fsync_publishes() -> Result<()> {
+fn fsync_commits_file_data() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let other = cluster.mount()?;
@@ -110,7 +110,7 @@ fn fsync_publishes() -> Result<()> {
 }
 
 #[test]
-fn exit_without_close_publishes() -> Result<()> {
+fn exit_without_close_commits() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     // `exec cat` does not close its standard output. The kernel does so when the process exits.
@@ -125,7 +125,7 @@ fn exit_without_close_publishes() -> Result<()> {
 }
 
 #[test]
-fn a_writer_killed_by_a_signal_publishes_nothing() -> Result<()> {
+fn killed_discard_commits_nothing() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount_with("killed=discard")?;
     files::write(&mount.join("old"), b"whole old content")?;
@@ -153,7 +153,7 @@ fn a_writer_killed_by_a_signal_publishes_nothing() -> Result<()> {
 }
 
 #[test]
-fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
+fn killed_discard_commits_nothing_for_threads() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount_with("killed=discard")?;
     // The last thread to end closes the file.
@@ -182,7 +182,7 @@ fn threads_killed_by_a_signal_publish_nothing() -> Result<()> {
 }
 
 #[test]
-fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
+fn killed_discard_keeps_appended_data() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("killed=discard")?;
     let other = cluster.mount()?;
@@ -199,7 +199,7 @@ fn what_a_killed_program_has_appended_is_kept() -> Result<()> {
 }
 
 #[test]
-fn with_killed_keep_everything_that_a_killed_program_has_written_is_kept() -> Result<()> {
+fn data_of_killed_process_is_kept_by_default() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let other = cluster.mount()?;
@@ -268,7 +268,7 @@ fn a_reader_keeps_its_version_when_the_path_is_replaced_or_removed() -> Result<(
         file.read_to_end(&mut rest)?;
         ensure!(
             rest == old[1000..],
-            "reader {which} goes on with its version"
+            "reader {which} keeps its version"
         );
     }
     ensure!(fs::read(writer.join("replaced"))? == b"new");
@@ -353,8 +353,8 @@ fn exclusive_create_on_two_mounts_has_one_winner() -> Result<()> {
     cluster.finish(mounts)
 }
 
-/// A program that appends to `path` and keeps it open, and its input. This process starts others, and their execve(2) would
-/// publish the file by closing its descriptor.
+/// A process that appends to `path` and keeps it open, and its input. The test process starts
+/// others, whose execve(2) would commit the file by closing its descriptor.
 pub(crate) fn appender(path: &Path) -> Result<(Child, ChildStdin)> {
     let mut tee = Command::new("tee")
         .arg("-a")
@@ -367,7 +367,7 @@ pub(crate) fn appender(path: &Path) -> Result<(Child, ChildStdin)> {
 }
 
 #[test]
-fn what_is_appended_to_a_file_that_stays_open_is_published_meanwhile() -> Result<()> {
+fn appends_are_committed_in_the_background() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--session-lease", "12s")
         .faults()
@@ -395,13 +395,13 @@ fn what_is_appended_to_a_file_that_stays_open_is_published_meanwhile() -> Result
 }
 
 #[test]
-fn a_log_goes_on_while_storage_is_away() -> Result<()> {
+fn appends_continue_while_storage_is_down() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("commit=1,timeout=8s")?;
     let path = mount.join("log");
     let (mut tee, mut log) = appender(&path)?;
     log.write_all(b"one ")?;
-    wait::until("it is published", || {
+    wait::until("the data is committed", || {
         cluster.dfsctl_ok(&["explain", "/log"]).is_ok()
     })?;
     for node in 1..=3 {
@@ -411,7 +411,7 @@ fn a_log_goes_on_while_storage_is_away() -> Result<()> {
     let has_failed = || {
         fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("not published yet"))
     };
-    wait::until("it could not be published", has_failed)?;
+    wait::until("the commit has failed", has_failed)?;
     cluster.start_all()?;
     cluster.wait_alive(3)?;
     log.write_all(b"three")?;
@@ -422,7 +422,7 @@ fn a_log_goes_on_while_storage_is_away() -> Result<()> {
 }
 
 #[test]
-fn a_log_goes_on_after_an_append_has_failed() -> Result<()> {
+fn appends_continue_after_failed_append() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=8s")?;
     let path = mount.join("log");
@@ -444,7 +444,7 @@ fn a_log_goes_on_after_an_append_has_failed() -> Result<()> {
 }
 
 #[test]
-fn an_error_of_a_write_handle_is_repeated() -> Result<()> {
+fn write_error_is_sticky() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("no space").start()?;
     let mount = cluster.mount_with("timeout=8s")?;
     let mut file = File::create(mount.join("f"))?;
@@ -455,7 +455,8 @@ fn an_error_of_a_write_handle_is_repeated() -> Result<()> {
     let first = files::errno(file.sync_all());
     ensure!(first == libc::EIO || first == libc::ENOSPC, "errno {first}");
     cluster.start_all()?;
-    // The servers are back, but the program was told that its data is lost. It must not see a success now.
+    // The servers are back, but the process has already seen an error for this data. It must not
+    // see a success now.
     ensure!(files::errno(file.write(b"more")) == first);
     ensure!(files::errno(file.sync_all()) == first);
     // SAFETY: the descriptor is open, and its number is not reused in between.

@@ -1,5 +1,5 @@
-//! Servers stop answering during each kind of operation. No program may hang or become unkillable, and afterwards
-//! everything must work again without a new mount.
+//! Servers stop responding during each kind of operation. No process may hang or become unkillable,
+//! and afterwards everything must work again without a remount.
 
 use std::{
     fs,
@@ -27,9 +27,9 @@ const AT_ONCE: Duration = Duration::from_secs(30);
 /// A timeout that no test waits for.
 const FOREVER: &str = "300s";
 
-/// Programs that each make one kind of operation on the mount in `$D` when told to. The part before `|` is executed in
-/// advance. Each runs as a single process instead of a shell with a child, because the child of a killed shell would
-/// survive and continue to write.
+/// Programs that each make one kind of operation on the mount in `$D` when triggered. The part
+/// before `|` is executed in advance. Each runs as a single process instead of a shell with a
+/// child, because the child of a killed shell would survive and continue to write.
 const PROGRAMS: [(&str, &str); 10] = [
     ("read", "exec 3<$D/big | exec cat <&3 >/dev/null"),
     (
@@ -47,12 +47,12 @@ const PROGRAMS: [(&str, &str); 10] = [
 ];
 
 /// A named program that waits for the signal to start.
-struct Waiting {
+struct GatedProcess {
     name: &'static str,
     child: Child,
 }
 
-impl Waiting {
+impl GatedProcess {
     fn start(name: &'static str, script: &str, dir: &Path) -> Result<Self> {
         let (before, then) = script.split_once(" | ").context("two parts")?;
         let script = format!("{before}; echo ready; read go; {then}");
@@ -70,12 +70,12 @@ impl Waiting {
         Ok(Self { name, child })
     }
 
-    fn go(&mut self) -> Result<()> {
+    fn trigger(&mut self) -> Result<()> {
         Ok(self
             .child
             .stdin
             .take()
-            .context("told once")?
+            .context("triggered only once")?
             .write_all(b"go\n")?)
     }
 
@@ -88,7 +88,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for GatedProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -112,10 +112,10 @@ fn mount(cluster: &mut Cluster) -> Result<Mount> {
     Ok(mount)
 }
 
-fn programs(mount: &Mount) -> Result<Vec<Waiting>> {
+fn programs(mount: &Mount) -> Result<Vec<GatedProcess>> {
     PROGRAMS
         .iter()
-        .map(|(name, script)| Waiting::start(name, script, mount.path()))
+        .map(|(name, script)| GatedProcess::start(name, script, mount.path()))
         .collect()
 }
 
@@ -131,7 +131,7 @@ fn works(mount: &Mount) -> Result<()> {
     prepare(mount)
 }
 
-/// Output of `dfsctl mount status` for a mount, which must answer in bounded time.
+/// Output of `dfsctl mount status` for a mount, which must respond in bounded time.
 fn status(mount: &Mount) -> Result<Value> {
     let path = mount.path().display().to_string();
     let begun = Instant::now();
@@ -166,7 +166,7 @@ fn all_end(role: &str, is_killed: bool) -> Result<()> {
     } else {
         signal(&mut cluster, role, libc::SIGSTOP)?;
     }
-    programs.iter_mut().try_for_each(Waiting::go)?;
+    programs.iter_mut().try_for_each(GatedProcess::trigger)?;
     programs
         .iter_mut()
         .try_for_each(|program| program.ends_within(BOUND))?;
@@ -216,7 +216,7 @@ fn all_can_be_killed(role: &str) -> Result<()> {
     mount.remount()?;
     let mut programs = programs(&mount)?;
     signal(&mut cluster, role, libc::SIGSTOP)?;
-    programs.iter_mut().try_for_each(Waiting::go)?;
+    programs.iter_mut().try_for_each(GatedProcess::trigger)?;
     // Without storage nodes, only programs that transfer data wait. df never waits for long.
     let wanted = if role == "storage" {
         2
@@ -225,7 +225,7 @@ fn all_can_be_killed(role: &str) -> Result<()> {
     };
     wait::until("the programs wait", || {
         status(&mount)
-            .is_ok_and(|status| status["report"]["operations_waiting"].as_u64() >= Some(wanted))
+            .is_ok_and(|status| status["report"]["operations_in_flight"].as_u64() >= Some(wanted))
     })?;
     for program in &programs {
         process::send(program.child.id(), libc::SIGKILL)?;
@@ -240,12 +240,12 @@ fn all_can_be_killed(role: &str) -> Result<()> {
 }
 
 #[test]
-fn waiting_programs_can_be_killed_while_metadata_is_away() -> Result<()> {
+fn blocked_processes_are_killable_while_metadata_is_down() -> Result<()> {
     all_can_be_killed("meta")
 }
 
 #[test]
-fn waiting_programs_can_be_killed_while_storage_is_away() -> Result<()> {
+fn blocked_processes_are_killable_while_storage_is_down() -> Result<()> {
     all_can_be_killed("storage")
 }
 
@@ -274,7 +274,7 @@ fn df_ls_of_the_parent_and_umount_never_hang() -> Result<()> {
 
 /// The node has not been detected as hanging yet, and the timeout is shorter than a single attempt may take.
 #[test]
-fn a_writer_goes_past_a_storage_node_that_hangs_within_a_short_deadline() -> Result<()> {
+fn writer_avoids_hung_node_within_short_deadline() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     let mount = mount(&mut cluster)?;
     let content = files::noise(2, 12 * CHUNK);
@@ -286,10 +286,10 @@ fn a_writer_goes_past_a_storage_node_that_hangs_within_a_short_deadline() -> Res
     cluster.finish([mount])
 }
 
-/// The nodes go on to send heartbeats, so only the writer notices. It must not blame the healthy nodes, because two
-/// copies of each chunk would then go to the hanging disks again.
+/// The nodes continue to send heartbeats, so only the writer notices. It must not blame the healthy
+/// nodes, because two replicas of each chunk would then go to the hanging disks again.
 #[test]
-fn a_writer_goes_past_two_storage_nodes_whose_disks_hang() -> Result<()> {
+fn writer_avoids_two_nodes_with_hung_disks() -> Result<()> {
     let mut cluster = Cluster::builder()
         .storages(4)
         .faults()
@@ -347,7 +347,7 @@ fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
     })??;
     signal(&mut cluster, "storage", libc::SIGCONT)?;
     cluster.wait_alive(3)?;
-    wait::until("the reader goes on", || {
+    wait::until("the reader makes progress", || {
         reader.read_to_end(&mut content).is_ok() && content.len() > 5000
     })?;
     ensure!(content[5000..] == *b"more", "{:?}", &content[5000..]);
@@ -356,7 +356,7 @@ fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
 }
 
 #[test]
-fn the_status_socket_answers_and_abort_ends_what_waits() -> Result<()> {
+fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount_with(&format!("timeout={FOREVER},cache=none,mem=64M"))?;
     prepare(&mount)?;
@@ -369,15 +369,15 @@ fn the_status_socket_answers_and_abort_ends_what_waits() -> Result<()> {
         "{now}"
     );
     ensure!(
-        now["report"]["memory_max_bytes"] == 64 << 20 && now["report"]["operations_waiting"] == 0,
+        now["report"]["memory_max_bytes"] == 64 << 20 && now["report"]["operations_in_flight"] == 0,
         "{now}"
     );
     signal(&mut cluster, "", libc::SIGSTOP)?;
-    let mut list = Waiting::start("list", ": | exec ls $D/dir", mount.path())?;
-    list.go()?;
-    wait::until("the operation is told", || {
+    let mut list = GatedProcess::start("list", ": | exec ls $D/dir", mount.path())?;
+    list.trigger()?;
+    wait::until("the pending operation is reported", || {
         status(&mount).is_ok_and(|now| {
-            now["state"] == "cluster-away" && now["report"]["operations"][0]["age_ms"].is_u64()
+            now["state"] == "disconnected" && now["report"]["operations"][0]["age_ms"].is_u64()
         })
     })?;
     let path = mount.path().display().to_string();
@@ -386,7 +386,7 @@ fn the_status_socket_answers_and_abort_ends_what_waits() -> Result<()> {
         aborted.code == 0 && aborted.stdout.contains("1 operation"),
         "{aborted:?}"
     );
-    // The program may make another request before it gives up.
+    // The process may make another request before it fails.
     wait::until("the program ends", || {
         cluster::dfsctl(&["mount", "abort", &path]).is_ok()
             && list.child.try_wait().is_ok_and(|status| status.is_some())
@@ -409,7 +409,7 @@ fn the_status_socket_answers_and_abort_ends_what_waits() -> Result<()> {
 }
 
 #[test]
-fn a_mount_whose_process_hangs_or_died_is_told_and_detached() -> Result<()> {
+fn hung_or_dead_mount_is_reported_and_detached() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let path = mount.path().display().to_string();
@@ -429,19 +429,19 @@ fn a_mount_whose_process_hangs_or_died_is_told_and_detached() -> Result<()> {
     );
     mount.kill()?;
     mount.start_again()?;
-    // The mount answers a moment before its socket does.
+    // The mount responds a moment before its status socket does.
     wait::until("the new process serves", || {
         status(&mount).is_ok_and(|now| now["state"] == "serving")
     })?;
     let pid = mount.process().pid().context("it runs")?;
     process::send(pid, libc::SIGKILL)?;
     let mut last = String::new();
-    let told = wait::until("its death is told", || {
+    let response = wait::until("the mount is reported as dead", || {
         last = cluster::dfsctl(&["mount", "status", &path])
             .map_or_else(|error| error.to_string(), |output| output.stderr);
-        last.contains("has ended")
+        last.contains("has exited")
     });
-    told.with_context(|| last)?;
+    response.with_context(|| last)?;
     mount.kill()?;
     cluster.finish([])
 }

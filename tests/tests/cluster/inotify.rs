@@ -57,7 +57,7 @@ impl Watch {
 }
 
 #[test]
-fn what_happens_on_the_same_mount_is_told() -> Result<()> {
+fn local_changes_generate_events() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
@@ -70,9 +70,9 @@ fn what_happens_on_the_same_mount_is_told() -> Result<()> {
     files::write(&mount.join("d/f"), b"x")?;
     fs::rename(mount.join("d/f"), mount.join("d/g"))?;
     fs::remove_file(mount.join("d/g"))?;
-    let mut told = Vec::new();
-    while told.len() < 5 {
-        told.extend(watch.next()?);
+    let mut response = Vec::new();
+    while response.len() < 5 {
+        response.extend(watch.next()?);
     }
     let wanted = [
         (libc::IN_CREATE, "f"),
@@ -82,10 +82,10 @@ fn what_happens_on_the_same_mount_is_told() -> Result<()> {
         (libc::IN_DELETE, "g"),
     ];
     ensure!(
-        told.iter()
+        response.iter()
             .map(|(mask, name)| (*mask, name.as_str()))
             .eq(wanted),
-        "{told:?}"
+        "{response:?}"
     );
     cluster.finish([mount])
 }

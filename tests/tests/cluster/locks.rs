@@ -75,7 +75,8 @@ fn flock_holds_between_mounts() -> Result<()> {
     flock(&a, libc::LOCK_SH)?;
     flock(&b, libc::LOCK_SH | libc::LOCK_NB)?;
     ensure!(files::errno(flock(&c, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
-    // Both wait to make their shared lock exclusive. One of them gives up its shared lock, so there is no deadlock.
+    // Both wait to upgrade their shared lock. One of them releases its shared lock, so there is no
+    // deadlock.
     thread::scope(|scope| -> Result<()> {
         let other =
             scope.spawn(|| flock(&b, libc::LOCK_EX).and_then(|()| flock(&b, libc::LOCK_UN)));
@@ -93,7 +94,7 @@ fn flock_holds_between_mounts() -> Result<()> {
 }
 
 #[test]
-fn one_of_those_who_make_and_lock_a_file_has_it() -> Result<()> {
+fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mounts = [cluster.mount()?, cluster.mount()?];
     let make = |mount: &Mount, name: &str| {
@@ -184,7 +185,7 @@ fn record_locks_hold_between_mounts() -> Result<()> {
 }
 
 #[test]
-fn a_lock_stays_when_a_child_closes_what_its_parent_has_closed() -> Result<()> {
+fn lock_survives_close_of_inherited_descriptor() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     let other = open(&two)?;
@@ -216,7 +217,7 @@ fn a_lock_stays_when_a_child_closes_what_its_parent_has_closed() -> Result<()> {
 }
 
 #[test]
-fn what_was_written_under_a_lock_is_there_for_the_next() -> Result<()> {
+fn writes_under_lock_are_visible_to_next_holder() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     let count = |mount: &Mount| -> Result<()> {
@@ -248,7 +249,7 @@ fn what_was_written_under_a_lock_is_there_for_the_next() -> Result<()> {
 }
 
 #[test]
-fn names_that_were_changed_under_a_lock_are_known_to_the_next() -> Result<()> {
+fn namespace_changes_under_lock_are_visible_to_next_holder() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     let a = File::open(one.join("f"))?;
@@ -339,8 +340,8 @@ fn locks_outlive_the_leader() -> Result<()> {
     wait::until("another leader", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
-    // The new leader may grant locks only after each client has renewed its lease. This lock must be refused in any
-    // case.
+    // The new leader may grant locks only after each client has renewed its lease. This lock must
+    // be denied in any case.
     ensure!(files::errno(flock(&b, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
     let waiting = thread::spawn(move || flock(&b, libc::LOCK_EX).map(|()| b));
     flock(&a, libc::LOCK_UN)?;
@@ -363,7 +364,7 @@ fn waiting(mount: &Mount) -> Result<Child> {
 }
 
 #[test]
-fn who_waits_for_a_lock_can_be_interrupted() -> Result<()> {
+fn lock_wait_is_interruptible() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let (one, two) = two(&mut cluster)?;
     let a = open(&one)?;

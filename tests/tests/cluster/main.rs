@@ -32,7 +32,7 @@ mod names;
 mod observe;
 mod operations;
 mod read_only;
-mod refuse;
+mod startup_errors;
 mod rename;
 mod repair;
 mod replication;

@@ -22,7 +22,7 @@ fn python(program: &str, args: &[&Path]) -> Result<()> {
 }
 
 #[test]
-fn what_is_mapped_behind_the_end_outlives_the_reads_of_others() -> Result<()> {
+fn mapped_stores_past_committed_size_survive_reads() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let program = "
@@ -75,7 +75,7 @@ for name, lengthen in ways.items():
 }
 
 #[test]
-fn a_reader_of_an_old_version_gets_none_of_the_bytes_that_others_map() -> Result<()> {
+fn old_version_reader_does_not_see_mapped_stores() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let program = "
@@ -100,7 +100,7 @@ for at in range(0, size, 100000):
 }
 
 #[test]
-fn stores_are_kept_whoever_fills_the_pages() -> Result<()> {
+fn mapped_stores_survive_page_fills_by_other_handles() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let program = "

@@ -1,4 +1,5 @@
-//! Membership of the metadata nodes: adding, removing, replacing, transfer of leadership, loss and restore.
+//! Membership of the metadata nodes: adding, removing, replacing, leader transfer, loss and
+//! restore.
 
 use std::{
     collections::BTreeMap,
@@ -16,8 +17,8 @@ use serde_json::{Value, json};
 /// Size of a small file, which has one chunk.
 const SMALL: usize = 10_000;
 
-/// Writes files one after the other and reads earlier ones back until told to stop. A failed write is repeated under
-/// the same name. Returns the number of acknowledged files.
+/// Writes files one after the other and reads earlier ones back until stopped. A failed write is
+/// retried under the same name. Returns the number of acknowledged files.
 fn write_and_read(mount: &Mount, stop: &AtomicBool) -> Result<u64> {
     let mut next = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -66,9 +67,9 @@ fn voters(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 /// Waits until the process of a removed node has ended with an error, and checks that it does not start again.
-fn is_out(cluster: &mut Cluster, name: &str) -> Result<()> {
+fn assert_removed(cluster: &mut Cluster, name: &str) -> Result<()> {
     let ended = cluster.node(name).wait_exit()?;
-    ensure!(!ended.success(), "{name} says why it ended");
+    ensure!(!ended.success(), "{name} logs why it exited");
     let log = fs::read_to_string(cluster.log(name))?;
     ensure!(log.contains("was removed from its cluster"), "{log}");
     cluster.start(name)?;
@@ -102,7 +103,7 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
                 cluster.use_meta(&address);
                 cluster.dfsctl_ok(&["meta", "remove", &format!("meta-{old}")])?;
                 cluster.forget_meta(old);
-                is_out(&mut cluster, &format!("meta-{old}"))?;
+                assert_removed(&mut cluster, &format!("meta-{old}"))?;
             }
             ensure!(voters(&cluster)? == ["meta-4", "meta-5", "meta-6"]);
             // This node was started with the addresses of the first three metadata nodes only, and none of them is
@@ -110,8 +111,8 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
             cluster.stop("storage-1")?;
             cluster.start("storage-1")?;
             cluster.wait_alive(3)?;
-            // The members must find each other from their stored state. On its command line, meta-4 was told to join
-            // three nodes that no longer exist.
+            // The members must find each other from their stored state. The command line of meta-4
+            // names three nodes that no longer exist.
             for name in ["meta-4", "meta-5", "meta-6"] {
                 cluster.node(name).kill()?;
             }
@@ -133,7 +134,7 @@ fn every_member_is_replaced_while_a_mount_works() -> Result<()> {
 /// Storage nodes and mounts know only the first three metadata nodes. They learn of the others with their next
 /// heartbeat or lease renewal.
 #[test]
-fn members_that_are_all_replaced_at_once_are_found_all_the_same() -> Result<()> {
+fn clients_find_fully_replaced_membership() -> Result<()> {
     let mut cluster = Cluster::builder()
         .metas(3)
         .meta_flag("--session-lease", "12s")
@@ -156,15 +157,15 @@ fn members_that_are_all_replaced_at_once_are_found_all_the_same() -> Result<()> 
         cluster.forget_meta(old);
     }
     let replaced = Instant::now();
-    wait::until("the new members hear of every storage node", || {
-        let silent_ms = |node: &Value| node["silent_ms"].as_u64().unwrap_or(u64::MAX);
+    wait::until("the new members receive heartbeats from every storage node", || {
+        let silent_ms = |node: &Value| node["last_seen_ms"].as_u64().unwrap_or(u64::MAX);
         let status = cluster.status().unwrap_or_default();
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let since = u64::try_from(replaced.elapsed().as_millis()).unwrap_or(u64::MAX);
         nodes.len() == 3 && nodes.iter().all(|node| silent_ms(node) + 1000 < since)
     })?;
     for old in 1..=3 {
-        is_out(&mut cluster, &format!("meta-{old}"))?;
+        assert_removed(&mut cluster, &format!("meta-{old}"))?;
     }
     fs::write(mount.join("after"), b"found")?;
     ensure!(fs::read(mount.join("after"))? == b"found");
@@ -172,10 +173,10 @@ fn members_that_are_all_replaced_at_once_are_found_all_the_same() -> Result<()> 
 }
 
 #[test]
-fn changes_that_would_stop_the_cluster_are_refused_with_the_reason() -> Result<()> {
+fn changes_that_lose_quorum_are_rejected() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(0).faults().start()?;
     let leader = cluster.leader()?;
-    let refused = |cluster: &Cluster, args: &[&str], why: &str| -> Result<()> {
+    let rejected = |cluster: &Cluster, args: &[&str], why: &str| -> Result<()> {
         let output = cluster.dfsctl(&[&["meta"], args].concat())?;
         ensure!(
             output.code != 0 && output.stderr.contains(why),
@@ -184,22 +185,22 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_reason() -> Result<(
         Ok(())
     };
     let nobody = cluster.meta_address(9);
-    refused(&cluster, &["add", "meta-9", &nobody], "--join")?;
-    refused(
+    rejected(&cluster, &["add", "meta-9", &nobody], "--join")?;
+    rejected(
         &cluster,
         &["remove", "meta-9"],
         "members are meta-1, meta-2, meta-3",
     )?;
-    refused(&cluster, &["add", "x-1", &nobody], "the same number")?;
-    refused(
+    rejected(&cluster, &["add", "x-1", &nobody], "the same raft id")?;
+    rejected(
         &cluster,
         &["add", "meta-9", &cluster.meta_address(1)],
         "is the address of",
     )?;
-    refused(
+    rejected(
         &cluster,
         &["add", "meta-2", &cluster.meta_address(2)],
-        "is a member already",
+        "is already a member",
     )?;
     let others: Vec<String> = (1..=3)
         .map(|i| format!("meta-{i}"))
@@ -207,7 +208,7 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_reason() -> Result<(
         .collect();
     cluster.kill(&others[0])?;
     // Immediately after the kill, when the death of the node has not been detected yet.
-    refused(
+    rejected(
         &cluster,
         &["remove", &others[1]],
         &format!("bring {} back first", others[0]),
@@ -222,12 +223,12 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_reason() -> Result<(
     );
     // The node was removed while it was down, and must notice this itself.
     cluster.start(&others[0])?;
-    is_out(&mut cluster, &others[0])?;
+    assert_removed(&mut cluster, &others[0])?;
     cluster.finish([])
 }
 
 #[test]
-fn a_change_that_was_cut_short_is_completed_or_taken_back() -> Result<()> {
+fn interrupted_change_completes_or_rolls_back() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mount = cluster.mount()?;
     files::write(&mount.join("before"), b"x")?;
@@ -260,20 +261,21 @@ fn a_change_that_was_cut_short_is_completed_or_taken_back() -> Result<()> {
     // Repeating the command continues from any intermediate state.
     wait::until("the node is a voter", || {
         let again = cluster.dfsctl(&["meta", "add", "meta-4", &address]);
-        again.is_ok_and(|output| output.code == 0 || output.stderr.contains("is a member already"))
+        again.is_ok_and(|output| output.code == 0 || output.stderr.contains("is already a member"))
     })?;
     cluster.use_meta(&address);
     ensure!(voters(&cluster)?.len() == 4);
     cluster.dfsctl_ok(&["meta", "remove", "meta-4"])?;
     cluster.forget_meta(4);
-    is_out(&mut cluster, "meta-4")?;
+    assert_removed(&mut cluster, "meta-4")?;
     files::write(&mount.join("after"), b"y")?;
     cluster.finish([mount])
 }
 
 #[test]
-fn the_leadership_is_handed_over_without_an_election_by_silence() -> Result<()> {
-    // An election starts only after 8 to 10 seconds of silence here, so a shorter pause rules one out.
+fn leader_transfer_needs_no_election_timeout() -> Result<()> {
+    // The election timeout is 8 to 10 seconds here, so a shorter pause proves that the leadership
+    // was transferred.
     let mut cluster = Cluster::builder()
         .metas(3)
         .meta_flag("--raft-heartbeat", "1s")
@@ -283,16 +285,16 @@ fn the_leadership_is_handed_over_without_an_election_by_silence() -> Result<()> 
     let mount = cluster.mount()?;
     files::write(&mount.join("a"), b"a")?;
     for to in ["meta-2", "meta-3", "meta-1"] {
-        let told: Value = serde_json::from_str(&cluster.dfsctl_ok(&[
+        let response: Value = serde_json::from_str(&cluster.dfsctl_ok(&[
             "meta",
             "transfer-leader",
             to,
             "--json",
         ])?)?;
-        println!("{told}");
+        println!("{response}");
         ensure!(
-            told["leader"] == to && told["pause_us"].as_u64().context("a pause")? < 4_000_000,
-            "{told}"
+            response["leader"] == to && response["pause_us"].as_u64().context("a pause")? < 4_000_000,
+            "{response}"
         );
         ensure!(cluster.leader()? == to);
         files::write(&mount.join(format!("to-{to}")), b"x")?;
@@ -328,7 +330,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_returns() -> Result<()> {
     files::write(&mount.join("before"), b"before")?;
     let leader = cluster.leader()?;
     let frozen = cluster.disk(&leader)?.freeze()?;
-    // Waits for the new leader, because only a leader whose disk answers can create the file.
+    // Waits for the new leader, because only a leader whose disk responds can create the file.
     files::write(&mount.join("meanwhile"), b"meanwhile")?;
     ensure!(cluster.leader()? != leader, "{leader} still leads");
     drop(frozen);
@@ -352,8 +354,8 @@ fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
             wait::until("files are written", || mount.join("f5").exists())?;
             cluster.node(&leader).signal(libc::SIGSTOP)?;
             let begun = Instant::now();
-            // Ask the other nodes, because a client that begins with the paused node would first have to search for the
-            // leader.
+            // Query the other nodes, because a client that begins with the paused node would first
+            // have to search for the leader.
             let others: Vec<_> = (1..=3)
                 .map(|i| cluster.meta_address(i))
                 .filter(|address| *address != paused)
@@ -389,7 +391,7 @@ fn a_paused_leader_costs_an_election_and_nothing_else() -> Result<()> {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_neither_reads_nor_writes() -> Result<()> {
+fn partitioned_leader_serves_neither_reads_nor_writes() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mut mount = cluster.mount_with("timeout=4s")?;
     files::write(&mount.join("f"), b"x")?;
@@ -456,7 +458,8 @@ fn all_are_killed_one_is_wiped_and_nothing_is_lost() -> Result<()> {
     cluster.kill(wiped)?;
     fs::remove_dir_all(cluster.data_dir(wiped))?;
     cluster.start_joining(wiped)?;
-    // Without the old leader, the majority includes the wiped node, so it must know everything.
+    // Without the old leader, the majority includes the wiped node, so that node must have all
+    // entries.
     cluster.kill(&leader)?;
     cluster.wait_alive(3)?;
     check_files(&mount, count)?;
@@ -485,7 +488,7 @@ fn dfs_meta(args: &[&str]) -> Result<cluster::Output> {
     cluster::run(&bins::path("dfs-meta")?, args)
 }
 
-/// Checks that a snapshot that was asked for is there.
+/// Checks that a requested snapshot exists.
 fn writes_a_snapshot(cluster: &Cluster) -> Result<()> {
     let written: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["meta", "snapshot", "--json"])?)?;
@@ -517,10 +520,10 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     let before = tree(&mount.join("d"))?;
     let backup = cluster.scratch()?.join("meta.backup").display().to_string();
     println!("{}", cluster.dfsctl_ok(&["meta", "backup", &backup])?);
-    let told: Value = serde_json::from_str(
+    let response: Value = serde_json::from_str(
         &cluster::dfsctl(&["meta", "backup", "--verify", &backup, "--json"])?.stdout,
     )?;
-    ensure!(told["backup"]["inodes"].as_u64() >= Some(22), "{told}");
+    ensure!(response["backup"]["inodes"].as_u64() >= Some(22), "{response}");
     for i in 0..10 {
         files::write(
             &mount.join(format!("d/new{i}")),
@@ -577,12 +580,12 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     ensure!(output.code == 0, "{output:?}");
     let restored: Value = serde_json::from_str(&output.stdout)?;
     ensure!(
-        restored["data_dir"] == data && restored["backup"] == told["backup"],
-        "{restored} {told}"
+        restored["data_dir"] == data && restored["backup"] == response["backup"],
+        "{restored} {response}"
     );
     let output = restore(&backup)?;
     ensure!(
-        output.code != 0 && output.stderr.contains("never overwrites"),
+        output.code != 0 && output.stderr.contains("already holds data"),
         "{output:?}"
     );
 
@@ -614,10 +617,10 @@ fn a_backup_is_restored_into_new_metadata_nodes() -> Result<()> {
     );
 
     files::write(&mount.join("d/later"), b"later")?;
-    let refused = cluster.dfsctl(&["meta", "restore-finish"])?;
+    let rejected = cluster.dfsctl(&["meta", "restore-finish"])?;
     ensure!(
-        refused.code == 2 && refused.stderr.contains("--yes"),
-        "{refused:?}"
+        rejected.code == 2 && rejected.stderr.contains("--yes"),
+        "{rejected:?}"
     );
     cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
     ensure!(

@@ -10,21 +10,21 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
-    Background, Cluster, bins,
+    DaemonMount, Cluster, bins,
     files::{self, CHUNK, errno, noise},
     wait,
 };
 use serde_json::Value;
 
-/// An answer to a scrape.
-struct Page {
-    /// Names, as one writes them in a query; those of histograms without their suffixes.
+/// The response to a scrape.
+struct MetricsPage {
+    /// Metric names as written in a query; histograms without their suffixes.
     names: BTreeSet<String>,
     /// Values by name and labels, as in `dfs_chunks{live_copies="3"}`.
     values: BTreeMap<String, f64>,
 }
 
-impl Page {
+impl MetricsPage {
     fn fetch(address: &str) -> Result<Self> {
         let mut stream = TcpStream::connect(address).with_context(|| address.to_owned())?;
         write!(
@@ -89,15 +89,15 @@ fn cluster() -> Result<(Cluster, BTreeMap<String, String>)> {
     let mut addresses = BTreeMap::new();
     for (number, name) in names.into_iter().enumerate() {
         let address = address(&cluster, number)?;
-        cluster.node(&name).set_flag("--metrics", &address);
+        cluster.node(&name).set_flag("--metrics-listen", &address);
         addresses.insert(name, address);
     }
     cluster.start_all()?;
     Ok((cluster, addresses))
 }
 
-/// Checks that the page of the leader says the same as `dfsctl status --json`.
-fn agree(page: &Page, status: &Value) -> Result<()> {
+/// Checks that the leader's metrics agree with `dfsctl status --json`.
+fn agree(page: &MetricsPage, status: &Value) -> Result<()> {
     let same = |series: &str, value: &Value| {
         let found = page.get(series)?;
         ensure!(
@@ -111,7 +111,7 @@ fn agree(page: &Page, status: &Value) -> Result<()> {
     }
     for (live, class) in ["0", "1", "2", "3", "4+"]
         .iter()
-        .zip(status["copies"].as_array().context("copies")?)
+        .zip(status["replicas"].as_array().context("copies")?)
     {
         same(
             &format!("dfs_chunks{{live_copies=\"{live}\"}}"),
@@ -122,7 +122,7 @@ fn agree(page: &Page, status: &Value) -> Result<()> {
     same("dfs_sessions", &status["sessions"])?;
     same(
         "dfs_repair_lacking_copies",
-        &status["repair"]["lacking_copies"],
+        &status["repair"]["missing_replicas"],
     )?;
     for node in status["nodes"].as_array().context("nodes")? {
         let name = node["name"].as_str().context("name")?;
@@ -141,18 +141,18 @@ fn agree(page: &Page, status: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Waits until status and metrics say the same, because they are not requested at the same moment.
+/// Waits until status and metrics agree, because they are not sampled at the same moment.
 fn until_they_agree(cluster: &Cluster, leader: &str) -> Result<()> {
     let mut last = Ok(());
     let agreed = wait::until("metrics and status agree", || {
-        last = Page::fetch(leader).and_then(|page| agree(&page, &cluster.status()?));
+        last = MetricsPage::fetch(leader).and_then(|page| agree(&page, &cluster.status()?));
         last.is_ok()
     });
     agreed.and(last)
 }
 
 #[test]
-fn metrics_say_what_the_status_says() -> Result<()> {
+fn metrics_agree_with_status() -> Result<()> {
     let (mut cluster, addresses) = cluster()?;
     let at_mount = address(&cluster, 9)?;
     let mount = cluster.mount_with(&format!("metrics={at_mount}"))?;
@@ -165,7 +165,7 @@ fn metrics_say_what_the_status_says() -> Result<()> {
     cluster.wait_healthy()?;
     until_they_agree(&cluster, &addresses["meta-1"])?;
 
-    let page = Page::fetch(&at_mount)?;
+    let page = MetricsPage::fetch(&at_mount)?;
     let bytes = content.len() as f64;
     ensure!(page.get("dfs_mount_written_bytes_total")? == bytes + 1.0);
     ensure!(page.get("dfs_mount_read_bytes_total")? >= bytes);
@@ -174,7 +174,7 @@ fn metrics_say_what_the_status_says() -> Result<()> {
         page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"refused\"}")?
             == 1.0
     );
-    let stored = |name: &str| Page::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
+    let stored = |name: &str| MetricsPage::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
     ensure!(
         stored("storage-1")? + stored("storage-2")? + stored("storage-3")? >= 3.0 * (bytes + 1.0)
     );
@@ -193,18 +193,18 @@ fn metrics_say_what_the_status_says() -> Result<()> {
     );
     cluster.kill("storage-1")?;
     wait::until("storage-1 is dead", || {
-        let page = Page::fetch(&addresses["meta-1"]);
+        let page = MetricsPage::fetch(&addresses["meta-1"]);
         page.is_ok_and(|page| page.get(&dead).is_ok())
     })?;
     until_they_agree(&cluster, &addresses["meta-1"])?;
-    ensure!(Page::fetch(&addresses["meta-1"])?.get("dfs_chunks_under_replicated")? == 3.0);
+    ensure!(MetricsPage::fetch(&addresses["meta-1"])?.get("dfs_chunks_under_replicated")? == 3.0);
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
     cluster.finish([mount])
 }
 
 #[test]
-fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
+fn strided_reader_does_not_overfetch() -> Result<()> {
     let (mut cluster, addresses) = cluster()?;
     let writer = cluster.mount()?;
     let reader = cluster.mount()?;
@@ -216,7 +216,7 @@ fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
             .iter()
             .filter(|(name, _)| name.starts_with("storage"));
         nodes
-            .map(|(_, address)| Page::fetch(address)?.get("dfs_storage_read_bytes_total"))
+            .map(|(_, address)| MetricsPage::fetch(address)?.get("dfs_storage_read_bytes_total"))
             .sum()
     };
     let before = sent()?;
@@ -229,12 +229,13 @@ fn a_program_that_skips_most_of_a_file_fetches_little_of_it() -> Result<()> {
         file.read_exact_at(&mut piece, at as u64)?;
         ensure!(piece == content[at..at + piece.len()], "at {at}");
     }
-    // Blocks of 64 KiB are verified, so an eighth has to be fetched. A slow node may be replaced by a second one.
+    // Blocks of 64 KiB are verified, so an eighth has to be fetched. A hedged read may fetch a
+    // block twice.
     let part = sent()? - before;
     let whole = content.len() as f64;
     println!("{part} of {whole} bytes were fetched");
     ensure!(part < whole / 2.0, "{part} of {whole} bytes were fetched");
-    // Whoever goes on without gaps gets everything.
+    // A sequential reader fetches everything.
     ensure!(fs::read(reader.join("f"))? == content);
     cluster.finish([writer, reader])
 }
@@ -265,7 +266,7 @@ fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str
             .values()
             .map(String::as_str)
             .chain([at_mount])
-            .map(Page::fetch);
+            .map(MetricsPage::fetch);
         Ok(pages
             .collect::<Result<Vec<_>>>()?
             .into_iter()
@@ -285,24 +286,24 @@ fn every_name_is_documented(addresses: &BTreeMap<String, String>, at_mount: &str
 #[test]
 fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
     let mut cluster = Cluster::builder()
-        .expect_log("tries again until the address is free")
+        .expect_log("retries until the address is free")
         .describe()?;
     let mut taken = BTreeMap::new();
     for (number, name) in ["meta-1", "storage-1"].into_iter().enumerate() {
         let address = address(&cluster, number)?;
-        cluster.node(name).set_flag("--metrics", &address);
+        cluster.node(name).set_flag("--metrics-listen", &address);
         taken.insert(name, (TcpListener::bind(&address)?, address));
     }
     cluster.start_all()?;
     for (name, (_, address)) in &taken {
-        let names_it = |line: &str| line.contains("--metrics") && line.contains(address);
-        wait::until("the log says which option names the address", || {
+        let names_it = |line: &str| line.contains("--metrics-listen") && line.contains(address);
+        wait::until("the log names the option", || {
             fs::read_to_string(cluster.log(name)).is_ok_and(|log| log.lines().any(names_it))
         })?;
     }
     for (busy, address) in taken.into_values() {
         drop(busy);
-        wait::until("metrics are served", || Page::fetch(&address).is_ok())?;
+        wait::until("metrics are served", || MetricsPage::fetch(&address).is_ok())?;
     }
     cluster.finish([])
 }
@@ -311,17 +312,17 @@ fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
 fn metrics_of_a_mount_survive_its_process() -> Result<()> {
     let expected = [
         "the process that served the mount died",
-        "tries again until the address is free",
+        "retries until the address is free",
     ];
     let cluster = expected
         .iter()
         .fold(Cluster::builder(), |builder, line| builder.expect_log(line))
         .start()?;
     let address = address(&cluster, 9)?;
-    let mount = Background::start(&cluster, "m", &format!("metrics={address}"))?;
+    let mount = DaemonMount::start(&cluster, "m", &format!("metrics={address}"))?;
     let until_restarts = |count: f64| {
         wait::until("the process serves metrics", || {
-            Page::fetch(&address).is_ok_and(|page| {
+            MetricsPage::fetch(&address).is_ok_and(|page| {
                 page.get("dfs_mount_restarts_total")
                     .is_ok_and(|it| it == count)
             })
@@ -331,12 +332,12 @@ fn metrics_of_a_mount_survive_its_process() -> Result<()> {
     let killed = mount.kill_server()?;
     mount.until_served_by_another(killed)?;
     until_restarts(1.0)?;
-    // In good order, the old process still has the address while the new one starts.
+    // During an upgrade, the old process still has the address while the new one starts.
     mount.upgrade()?;
     until_restarts(2.0)?;
 
     // A mount whose address is taken works, and serves metrics once it can.
-    let other = Background::start(&cluster, "other", &format!("metrics={address}"))?;
+    let other = DaemonMount::start(&cluster, "other", &format!("metrics={address}"))?;
     files::write(&other.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;

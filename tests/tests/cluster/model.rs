@@ -250,7 +250,7 @@ fn fail(why: impl ToString) -> TestCaseError {
 }
 
 #[test]
-fn a_mount_does_what_a_local_directory_does() -> Result<()> {
+fn one_mount_matches_local_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let scratch = cluster.scratch()?;
@@ -260,7 +260,7 @@ fn a_mount_does_what_a_local_directory_does() -> Result<()> {
 }
 
 #[test]
-fn two_mounts_do_together_what_a_local_directory_does() -> Result<()> {
+fn two_mounts_match_local_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;

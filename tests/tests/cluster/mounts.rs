@@ -61,7 +61,7 @@ fn mount_options(path: &Path) -> Result<String> {
 }
 
 #[test]
-fn a_mount_by_root_serves_all_users_and_the_kernel_checks_their_rights() -> Result<()> {
+fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
     let mount = cluster.mount()?;
@@ -250,13 +250,13 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
         as_user(2, 2, "ls", &[text(&place)])?.code != 0 && fs::read_dir(&place).is_err(),
         "not even root"
     );
-    let refused = as_user(
+    let rejected = as_user(
         1,
         1,
         text(&program),
         &[&cluster.meta_addresses(), text(&place), "-o", "remount,ro"],
     )?;
-    ensure!(refused.code != 0, "{refused:?}");
+    ensure!(rejected.code != 0, "{rejected:?}");
     // The file descriptor provided by fusermount3 also works for the next process.
     ensure!(as_user(1, 1, "touch", &[text(&place.join("f"))])?.code == 0);
     let pid = |line: &str| {
@@ -279,7 +279,7 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
 }
 
 #[test]
-fn published_files_cannot_be_written_with_write_once() -> Result<()> {
+fn write_once_rejects_writes_to_committed_files() -> Result<()> {
     let mut cluster = Cluster::builder().expect_log("write_once").start()?;
     let mount = cluster.mount_with("write_once")?;
     let path = mount.join("f");
@@ -333,7 +333,7 @@ fn published_files_cannot_be_written_with_write_once() -> Result<()> {
 }
 
 #[test]
-fn a_part_of_the_tree_can_be_mounted() -> Result<()> {
+fn subtree_can_be_mounted() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let whole = cluster.mount()?;
     fs::create_dir_all(whole.join("a/b/c"))?;
@@ -380,13 +380,13 @@ fn a_part_of_the_tree_can_be_mounted() -> Result<()> {
         ("/a/../a", ".."),
     ] {
         let source = format!("{}:{path}", cluster.meta_addresses());
-        let refused = cluster::run(
+        let rejected = cluster::run(
             &bins::path("mount.dfs")?,
             &[&source, text(&cluster.scratch()?)],
         )?;
         ensure!(
-            refused.code != 0 && refused.stderr.contains(word),
-            "{path}: {refused:?}"
+            rejected.code != 0 && rejected.stderr.contains(word),
+            "{path}: {rejected:?}"
         );
     }
     // When the mounted directory is removed, operations fail with a clear error, and umount still works.
@@ -478,7 +478,7 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
 }
 
 #[test]
-fn what_is_missing_is_said() -> Result<()> {
+fn missing_prerequisites_are_reported() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let program = bins::path("mount.dfs")?;
     let place = text(dir.path());

@@ -61,9 +61,9 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     upload(&cluster, "/f", 1, 5 * CHUNK)?;
     let status = cluster.status()?;
-    ensure!(status["copies"][3]["chunks"] == 5, "{status}");
+    ensure!(status["replicas"][3]["chunks"] == 5, "{status}");
     ensure!(
-        node(&status, "storage-2")?["if_it_fails"]["endangered_chunks"] == 0,
+        node(&status, "storage-2")?["failure_impact"]["endangered_chunks"] == 0,
         "{status}"
     );
     cluster.kill("storage-1")?;
@@ -72,14 +72,14 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
             node(&status, "storage-1").is_ok_and(|node| node["state"] == "dead")
         })
     })?;
-    // Two copies are left, and there is no node for a third, so the next failure leaves one.
+    // Two replicas are left, and there is no node for a third, so the next failure leaves one.
     let output = expect(&cluster, 5, &["status", "--json"])?;
     let status = json(&output)?;
     ensure!(
-        status["copies"][2]["chunks"] == 5 && status["copies"][3]["chunks"] == 0,
+        status["replicas"][2]["chunks"] == 5 && status["replicas"][3]["chunks"] == 0,
         "{status}"
     );
-    let cost = &node(&status, "storage-2")?["if_it_fails"];
+    let cost = &node(&status, "storage-2")?["failure_impact"];
     ensure!(
         cost["endangered_chunks"] == 5 && cost["lost_chunks"] == 0,
         "{status}"
@@ -105,31 +105,32 @@ fn a_dead_node_shows_in_status_and_events() -> Result<()> {
     );
     cluster.start("storage-1")?;
     cluster.wait_healthy()?;
-    let back = wait::until_some("it is alive in the log", || {
+    let restart_after_crash = wait::until_some("it is alive in the log", || {
         events(&cluster, "node-state")
             .ok()?
             .pop()
             .filter(|event| event["fields"]["to"] == "alive")
     })?;
     ensure!(
-        back["fields"]["from"] == "dead" && back["severity"] == "info",
-        "{back}"
+        restart_after_crash["fields"]["from"] == "dead" && restart_after_crash["severity"] == "info",
+        "{restart_after_crash}"
     );
     cluster.finish([])
 }
 
-/// Waits until `space_held` of the status is as `is_expected` wants it. The error contains the last one.
+/// Waits until the reclaimable space in the status satisfies `is_expected`. The error contains the
+/// last value.
 fn until_held(cluster: &Cluster, what: &str, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
     let mut held = Value::Null;
     let waited = wait::until(what, || {
-        held = cluster.status().unwrap_or_default()["space_held"].clone();
+        held = cluster.status().unwrap_or_default()["reclaimable"].clone();
         is_expected(&held)
     });
     waited.with_context(|| held.to_string())
 }
 
 #[test]
-fn the_space_of_a_removed_file_is_garbage_and_then_waits_for_a_node_that_is_away() -> Result<()> {
+fn removed_file_shows_as_garbage_then_pending_delete() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
         .meta_flag("--suspect", "60s")
@@ -144,11 +145,11 @@ fn the_space_of_a_removed_file_is_garbage_and_then_waits_for_a_node_that_is_away
     until_held(&cluster, "it is garbage and nothing else", |held| {
         let garbage = &held["garbage"];
         let is_all =
-            garbage["chunks"] == 2 && garbage["copies"] == 6 && garbage["copy_bytes"] == 6 * CHUNK;
+            garbage["chunks"] == 2 && garbage["replicas"] == 6 && garbage["replica_bytes"] == 6 * CHUNK;
         is_all
-            && held["doomed"] == serde_json::json!([])
-            && held["unknown_copies"] == 0
-            && held["unlisted_bytes"] == 0
+            && held["pending_deletes"] == serde_json::json!([])
+            && held["orphan_replicas"] == 0
+            && held["uncommitted_bytes"] == 0
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
@@ -165,31 +166,31 @@ fn the_space_of_a_removed_file_is_garbage_and_then_waits_for_a_node_that_is_away
         &cluster,
         "only the node that is away has copies to delete",
         |held| {
-            let on = &held["doomed"][0];
-            let is_all = on["node"] == "storage-3" && on["copies"] == 2 && on["bytes"] == 2 * CHUNK;
-            is_all && held["doomed"][1].is_null() && held["garbage"]["chunks"] == 0
+            let on = &held["pending_deletes"][0];
+            let is_all = on["node"] == "storage-3" && on["replicas"] == 2 && on["bytes"] == 2 * CHUNK;
+            is_all && held["pending_deletes"][1].is_null() && held["garbage"]["chunks"] == 0
         },
     )?;
     cluster.start("storage-3")?;
     until_held(&cluster, "it has deleted them", |held| {
-        held["doomed"] == serde_json::json!([])
+        held["pending_deletes"] == serde_json::json!([])
     })?;
     cluster.finish([])
 }
 
 #[test]
-fn what_a_killed_writer_has_left_shows_in_status() -> Result<()> {
+fn orphans_of_killed_writer_show_in_status() -> Result<()> {
     let builder = Cluster::builder()
         .faults()
         .meta_flag("--suspect", "60s")
         .meta_flag("--dead", "120s");
-    // With a smaller quorum, copies that come late are recorded at once.
+    // With a smaller quorum, late replicas are recorded at once.
     let mut cluster = builder.meta_flag("--write-quorum", "3").start()?;
     let mut mount = cluster.mount()?;
     let mut writer = files::start_writer(&mount.join("f"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
     input.write_all(&files::noise(1, 3 * CHUNK))?;
-    wait::until("every copy is stored", || {
+    wait::until("every replica is stored", || {
         cluster.count_chunk_files().is_ok_and(|count| count >= 9)
     })?;
     mount.kill()?;
@@ -200,25 +201,25 @@ fn what_a_killed_writer_has_left_shows_in_status() -> Result<()> {
         let copies = cluster.count_chunk_files().unwrap_or(0);
         let is_near = |bytes: u64| bytes.abs_diff((copies * CHUNK) as u64) < 1 << 20;
         copies >= 9
-            && held["unknown_copies"] == copies
-            && held["unlisted_bytes"].as_u64().is_some_and(is_near)
+            && held["orphan_replicas"] == copies
+            && held["uncommitted_bytes"].as_u64().is_some_and(is_near)
     })?;
     let text = cluster.dfsctl(&["status"])?.stdout;
     ensure!(
-        text.contains("MiB on storage nodes that belong to no file"),
+        text.contains("MiB on storage nodes belongs to no file"),
         "{text}"
     );
     cluster.finish([])
 }
 
 #[test]
-fn fsck_asks_the_disks_and_starts_the_repair() -> Result<()> {
+fn fsck_probes_disks_and_triggers_repair() -> Result<()> {
     let mut cluster = Cluster::builder().faults().expect_log("corrupt").start()?;
     upload(&cluster, "/d/one", 1, 2 * CHUNK)?;
     upload(&cluster, "/d/two", 2, CHUNK + 1)?;
     let clean = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
     ensure!(
-        clean["files"] == 2 && clean["chunks"] == 4 && clean["copies"] == 12,
+        clean["files"] == 2 && clean["chunks"] == 4 && clean["replicas"] == 12,
         "{clean}"
     );
     // Files without chunks are skipped.
@@ -244,22 +245,22 @@ fn fsck_asks_the_disks_and_starts_the_repair() -> Result<()> {
         expect(&cluster, 0, &["ls", "/d/one"])?.stdout == "/d/one\n",
         "a path has its slash"
     );
-    // A copy disappears without the node noticing, and a bit flips in another one.
+    // A replica disappears without the node noticing, and a bit flips in another one.
     let copies = cluster.chunk_files("storage-3")?;
     fs::remove_file(&copies[0])?;
     let mut bytes = fs::read(&copies[1])?;
     bytes[0] ^= 1;
     fs::write(&copies[1], bytes)?;
-    // A third copy cannot be read at all, as on a bad sector. The others must be checked nevertheless.
+    // A third replica cannot be read at all, as on a bad sector. The others must still be checked.
     fs::remove_file(&copies[2])?;
     fs::create_dir(&copies[2])?;
     let found = json(&expect(&cluster, 5, &["fsck", "/d", "--verify", "--json"])?)?;
     ensure!(
-        found["missing_copies"] == 1 && found["corrupt_copies"] == 2 && found["lost"] == 0,
+        found["missing_replicas"] == 1 && found["corrupt_replicas"] == 2 && found["lost"] == 0,
         "{found}"
     );
     ensure!(
-        found["not_asked"] == Value::Array(vec![]) && found["unsure"] == 0,
+        found["unreachable"] == Value::Array(vec![]) && found["unconfirmed"] == 0,
         "{found}"
     );
     ensure!(
@@ -301,10 +302,10 @@ fn fsck_asks_the_disks_and_starts_the_repair() -> Result<()> {
 }
 
 #[test]
-fn fsck_and_explain_name_a_file_without_a_good_copy() -> Result<()> {
+fn fsck_and_explain_name_file_without_intact_replica() -> Result<()> {
     let cluster = Cluster::builder()
         .faults()
-        .expect_log("the last live copy")
+        .expect_log("the last live replica")
         .expect_log("corrupt")
         .start()?;
     upload(&cluster, "/lost", 1, 1000)?;
@@ -334,7 +335,7 @@ fn fsck_and_explain_name_a_file_without_a_good_copy() -> Result<()> {
     );
     let text = expect(&cluster, 7, &["explain", "/lost", "--verify"])?.stdout;
     ensure!(
-        text.starts_with("/lost: unavailable") && text.contains("NO GOOD COPY"),
+        text.starts_with("/lost: unavailable") && text.contains("NO GOOD REPLICA"),
         "{text}"
     );
     ensure!(
@@ -343,12 +344,12 @@ fn fsck_and_explain_name_a_file_without_a_good_copy() -> Result<()> {
     );
     let fine = expect(&cluster, 0, &["explain", "/kept", "--verify"])?.stdout;
     ensure!(
-        fine.starts_with("/kept: good") && fine.contains("3 good copies"),
+        fine.starts_with("/kept: good") && fine.contains("3 good replicas"),
         "{fine}"
     );
     let found = expect(&cluster, 0, &["explain", "/kept"])?.stdout;
     ensure!(
-        found.contains("3 copies found") && !found.contains("3 good copies"),
+        found.contains("3 replicas found") && !found.contains("3 good replicas"),
         "{found}"
     );
     cluster.finish([])
@@ -359,7 +360,8 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     upload(&cluster, "/f", 1, 3 * CHUNK)?;
     cluster.wait_healthy()?;
-    // Choose a node with copies. They stay recorded on the dead node, which cannot be asked any more.
+    // Choose a node with replicas. They stay recorded on the dead node, which is no longer
+    // reachable.
     let mut victim = "";
     for name in ["storage-1", "storage-2", "storage-3", "storage-4"] {
         if !cluster.chunk_files(name)?.is_empty() {
@@ -385,18 +387,18 @@ fn fsck_finds_nothing_when_a_node_came_back_with_an_empty_disk() -> Result<()> {
     cluster.wait_healthy()?;
     let found = json(&expect(&cluster, 0, &["fsck", "--verify", "--json"])?)?;
     ensure!(
-        found["missing_copies"] == 0 && found["not_asked"] == Value::Array(vec![]),
+        found["missing_replicas"] == 0 && found["unreachable"] == Value::Array(vec![]),
         "{found}"
     );
     expect(&cluster, 0, &["explain", "/f"])?;
-    let copies = &json(&expect(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["copies"];
+    let copies = &json(&expect(&cluster, 0, &["stat", "/f", "--json"])?)?["layout"]["replicas"];
     ensure!(*copies == serde_json::json!({ "3": 3 }), "{copies}");
     cluster.finish([])
 }
 
 #[test]
-fn fsck_says_whom_it_could_not_ask_and_never_hangs() -> Result<()> {
-    // The copies of a dead node would be missing.
+fn fsck_reports_unreachable_nodes_and_never_hangs() -> Result<()> {
+    // The replicas of a dead node would be missing.
     let mut cluster = Cluster::builder()
         .meta_flag("--dead", "60s")
         .faults()
@@ -406,19 +408,19 @@ fn fsck_says_whom_it_could_not_ask_and_never_hangs() -> Result<()> {
     let begun = std::time::Instant::now();
     let output = cluster.dfsctl(&["--rpc-timeout", "1s", "fsck", "--json"])?;
     ensure!(
-        begun.elapsed() < wait::PATIENCE,
+        begun.elapsed() < wait::TIMEOUT,
         "it took {:?}",
         begun.elapsed()
     );
     let found = json(&output)?;
-    ensure!(found["not_asked"][0]["node"] == "storage-2", "{found}");
+    ensure!(found["unreachable"][0]["node"] == "storage-2", "{found}");
     ensure!(
-        output.code == 8 && found["unsure"] == 3 && found["under_replicated"] == 0,
+        output.code == 8 && found["unconfirmed"] == 3 && found["under_replicated"] == 0,
         "{output:?}"
     );
     let explained = cluster.dfsctl(&["--rpc-timeout", "1s", "explain", "/f"])?;
     ensure!(
-        explained.stdout.contains("could not ask storage-2"),
+        explained.stdout.contains("cannot reach storage-2"),
         "{explained:?}"
     );
     cluster.node("storage-2").signal(libc::SIGCONT)?;
@@ -434,7 +436,7 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
     let pid = cluster.node("storage-2").pid().context("it runs")?;
     let is_told = AtomicBool::new(false);
     thread::scope(|scope| {
-        // The node answers all requests, but late.
+        // The node responds to all requests, but slowly.
         let halting = scope.spawn(|| -> Result<()> {
             while !is_told.load(Ordering::Relaxed) {
                 process::send(pid, libc::SIGSTOP)?;
@@ -444,16 +446,16 @@ fn explain_names_the_node_that_readers_wait_for() -> Result<()> {
             }
             Ok(())
         });
-        let told = wait::until("it is named", || {
-            let told = cluster.dfsctl(&["explain", "/f"]);
-            told.is_ok_and(|told| {
-                told.code == 5
-                    && told.stdout.contains("/f: slow")
-                    && told.stdout.contains("storage-2 took")
+        let response = wait::until("it is named", || {
+            let response = cluster.dfsctl(&["explain", "/f"]);
+            response.is_ok_and(|response| {
+                response.code == 5
+                    && response.stdout.contains("/f: slow")
+                    && response.stdout.contains("storage-2 took")
             })
         });
         is_told.store(true, Ordering::Relaxed);
-        halting.join().expect("does not panic").and(told)
+        halting.join().expect("does not panic").and(response)
     })?;
     cluster.finish([])
 }
@@ -525,23 +527,23 @@ fn explain_names_the_readers_and_the_earlier_versions() -> Result<()> {
     fs::write(mount.join("f"), b"second!")?;
     let current = fs::File::open(mount.join("f"))?;
     let explain = || json(&cluster.dfsctl(&["explain", "/f", "--json"])?);
-    wait::until("the leader has heard who reads", || {
+    wait::until("the leader knows the readers", || {
         let readers = |of: &Value| of.as_array().map_or(0, Vec::len);
-        explain().is_ok_and(|told| {
-            readers(&told["readers"]) == 1 && readers(&told["earlier"][0]["readers"]) == 1
+        explain().is_ok_and(|response| {
+            readers(&response["readers"]) == 1 && readers(&response["earlier"][0]["readers"]) == 1
         })
     })?;
-    let told = explain()?;
-    let earlier = told["earlier"].as_array().context("earlier versions")?;
+    let response = explain()?;
+    let earlier = response["earlier"].as_array().context("earlier versions")?;
     ensure!(
         earlier.len() == 1 && earlier[0]["size"] == 5 && earlier[0]["reason"] == "replaced",
-        "{told}"
+        "{response}"
     );
     ensure!(
-        told["readers"][0]["client"]
+        response["readers"][0]["client"]
             .as_str()
             .is_some_and(|who| !who.is_empty()),
-        "{told}"
+        "{response}"
     );
     let text = cluster.dfsctl(&["explain", "/f"])?.stdout;
     ensure!(
@@ -584,7 +586,7 @@ fn events_survive_a_change_of_the_leader_and_can_be_followed() -> Result<()> {
         "events were lost with their leader"
     );
     let followed = || fs::read_to_string(&log).unwrap_or_default();
-    wait::until("the new leader is told", || {
+    wait::until("the election is reported", || {
         followed().lines().any(|line| {
             line.contains("\"leader-changed\"") && !line.contains(&format!("{leader} ("))
         })

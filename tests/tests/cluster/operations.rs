@@ -67,8 +67,8 @@ fn mounted() -> Result<(Cluster, Mount)> {
     Ok((cluster, mount))
 }
 
-/// Checks that an operation was refused with `errno`.
-fn refused<T: Debug>(errno: Errno, outcome: rustix::io::Result<T>) -> Result<()> {
+/// Checks that an operation failed with `errno`.
+fn ensure_errno<T: Debug>(errno: Errno, outcome: rustix::io::Result<T>) -> Result<()> {
     match outcome {
         Err(found) if found == errno => Ok(()),
         other => bail!("{other:?} instead of {errno:?}"),
@@ -80,7 +80,7 @@ fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o644))
 }
 
-/// Creates a file with this content and publishes it.
+/// Creates a file with this content and commits it.
 fn file(path: &Path, content: &[u8]) -> Result<()> {
     dfs_tests::files::write(path, content).with_context(|| path.display().to_string())
 }
@@ -106,9 +106,10 @@ fn content(file: &OwnedFd) -> Result<Vec<u8>> {
     }
 }
 
-/// Starts a shell script that waits for the end of its input, which `wait_with_output` sends. A program that is started
-/// later would publish what is being written: it closes the descriptors that it has inherited.
-fn when_told(script: &str, paths: &[&Path]) -> Result<Child> {
+/// Starts a shell script that waits for the end of its input, which `wait_with_output` sends. A
+/// process that is started later would commit the file being written, because it closes inherited
+/// descriptors.
+fn start_gated_script(script: &str, paths: &[&Path]) -> Result<Child> {
     let mut shell = Command::new("sh");
     shell
         .args(["-c", &format!("read -r _; {script}"), "sh"])
@@ -121,7 +122,7 @@ fn when_told(script: &str, paths: &[&Path]) -> Result<Child> {
 }
 
 /// Runs a shell script, which receives `path` as `$1`, as a user who owns nothing.
-fn as_stranger(script: &str, path: &Path) -> Result<Output> {
+fn as_other_user(script: &str, path: &Path) -> Result<Output> {
     let mut shell = Command::new("sh");
     shell
         .args(["-c", script, "sh"])
@@ -132,13 +133,14 @@ fn as_stranger(script: &str, path: &Path) -> Result<Output> {
     shell.output().context("sh")
 }
 
-/// Checks that a script fails when a stranger runs it, and that its output contains `message`.
-fn stranger_refused(message: &str, script: &str, path: &Path) -> Result<()> {
-    let output = as_stranger(script, path)?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() || !said.contains(message) {
+/// Checks that a script fails when an unprivileged user runs it, and that its output contains
+/// `message`.
+fn ensure_denied_to_other_user(message: &str, script: &str, path: &Path) -> Result<()> {
+    let output = as_other_user(script, path)?;
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() || !output_text.contains(message) {
         bail!(
-            "{script}: {}, {said:?} instead of {message:?}",
+            "{script}: {}, {output_text:?} instead of {message:?}",
             output.status
         );
     }

@@ -1,4 +1,4 @@
-//! `-o ro`: every change is refused immediately.
+//! `-o ro`: every change fails immediately.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
 
 #[test]
-fn changes_are_refused() -> Result<()> {
+fn changes_are_rejected() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let writer = cluster.mount()?;
     files::write(&writer.join("f"), b"x")?;
@@ -47,7 +47,7 @@ fn changes_are_refused() -> Result<()> {
     files::write(&writer.join("later"), b"y")?;
     ensure!(
         fs::read(reader.join("later"))? == b"y",
-        "a read-only mount sees what others publish"
+        "a read-only mount sees what others commit"
     );
     cluster.finish([writer, reader])
 }

@@ -114,7 +114,7 @@ fn a_file_that_is_being_written_can_be_renamed() -> Result<()> {
 }
 
 #[test]
-fn a_replaced_file_does_not_return_when_the_new_one_goes() -> Result<()> {
+fn replaced_file_does_not_reappear_after_unlink() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let dir = mount.join("d");

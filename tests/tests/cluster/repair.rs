@@ -1,4 +1,5 @@
-//! Lost copies are replaced, the most endangered chunks first, and surplus copies are deleted later.
+//! Lost replicas are re-created, chunks with the fewest live replicas first, and excess replicas
+//! are deleted later.
 
 use std::{
     fs,
@@ -69,7 +70,7 @@ fn repair(cluster: &Cluster) -> Result<Value> {
 }
 
 #[test]
-fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()> {
+fn excess_replicas_are_trimmed_when_node_returns() -> Result<()> {
     let builder = Cluster::builder()
         .storages(4)
         .meta_flag("--trim-grace", "1s")
@@ -100,7 +101,7 @@ fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()>
         let trimmed = (|| {
             cluster.start("storage-1")?;
             cluster.wait_alive(4)?;
-            wait::until("three copies of each", || {
+            wait::until("three replicas of each chunk", || {
                 cluster
                     .count_chunk_files()
                     .is_ok_and(|count| count == stored.chunks * 3)
@@ -120,7 +121,7 @@ fn copies_too_many_go_when_a_killed_node_returns_and_reads_go_on() -> Result<()>
 
 #[test]
 fn an_emptied_disk_is_noticed_when_its_node_starts() -> Result<()> {
-    // Timeouts so long that this test cannot depend on the detection of silent nodes.
+    // Timeouts so long that this test cannot depend on the failure detector.
     let builder = Cluster::builder().storages(4).faults();
     let mut cluster = builder
         .meta_flag("--suspect", "60s")
@@ -194,7 +195,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     let mut fresh = cluster.mount()?;
     cluster.kill("storage-3")?;
     until_state(&cluster, "storage-3", "dead")?;
-    let lacking = |status: &Value| status["lacking"]["bytes"].as_u64().unwrap_or(0);
+    let lacking = |status: &Value| status["remaining"]["bytes"].as_u64().unwrap_or(0);
     let begun = Instant::now();
     let before = lacking(&repair(&cluster)?);
     ensure!(
@@ -211,15 +212,15 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
         || {
             cluster.status().is_ok_and(|status| {
                 let figure = |key: &str| status["repair"][key].as_u64().unwrap_or(0);
-                let at_limit_ms = figure("lacking_bytes") * 1000 / (2 << 20);
+                let at_limit_ms = figure("missing_bytes") * 1000 / (2 << 20);
                 figure("bytes_per_s") > 0 && at_limit_ms > 0 && figure("eta_ms") > at_limit_ms / 2
             })
         },
     )?;
-    wait::until("`status` tells them in words", || {
+    wait::until("`status` prints the limits", || {
         cluster
             .dfsctl(&["status"])
-            .is_ok_and(|told| told.stdout.contains("iB/s, done in "))
+            .is_ok_and(|response| response.stdout.contains("iB/s, done in "))
     })?;
     // However long the requests take, the amount copied in the elapsed time must not exceed the limit.
     wait::until("some seconds pass", || {
@@ -238,7 +239,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
     ensure!(
         queue["chunks"]
             .as_array()
-            .is_some_and(|chunks| chunks.iter().any(|c| c["wait"] == "throttled")),
+            .is_some_and(|chunks| chunks.iter().any(|c| c["state"] == "throttled")),
         "{queue}"
     );
 
@@ -250,7 +251,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
         "the repair was over before the reads"
     );
 
-    // Reads also go on while the rest is copied at full speed.
+    // Reads also continue while the rest is repaired at full speed.
     fresh.remount()?;
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
     stored.read_all(&fresh)?;
@@ -262,7 +263,7 @@ fn limits_are_changed_while_it_runs_and_survive_a_change_of_leader() -> Result<(
 }
 
 #[test]
-fn what_cannot_be_repaired_says_why_and_goes_on_when_it_can() -> Result<()> {
+fn blocked_repair_reports_reason_and_resumes() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 1, 3)?;
@@ -272,21 +273,21 @@ fn what_cannot_be_repaired_says_why_and_goes_on_when_it_can() -> Result<()> {
     let queue: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "queue", "--json"])?)?;
     let chunks = queue["chunks"].as_array().cloned().unwrap_or_default();
     ensure!(
-        chunks.len() == stored.chunks && chunks.iter().all(|c| c["wait"] == "no_target"),
+        chunks.len() == stored.chunks && chunks.iter().all(|c| c["state"] == "no_target"),
         "{queue}"
     );
     let words = cluster.dfsctl_ok(&["repair", "now", "/large-0"])?;
     ensure!(words.contains("NO TARGET"), "{words}");
-    let told: Value =
+    let response: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["repair", "now", "/large-0", "--json"])?)?;
-    let of_it = told["chunks"].as_array().context("its chunks")?;
+    let of_it = response["chunks"].as_array().context("its chunks")?;
     ensure!(
-        of_it.len() == 3 && of_it.iter().all(|chunk| chunk["wait"] == "no_target"),
-        "{told}"
+        of_it.len() == 3 && of_it.iter().all(|chunk| chunk["state"] == "no_target"),
+        "{response}"
     );
     ensure!(
-        told["active_copies"] == 0 && told["lacking_copies"].as_u64() >= Some(3),
-        "{told}"
+        response["active_replicas"] == 0 && response["missing_replicas"].as_u64() >= Some(3),
+        "{response}"
     );
     let missing = cluster.dfsctl(&["repair", "now", "/nothing"])?;
     ensure!(missing.code == 3, "{missing:?}");
@@ -296,14 +297,14 @@ fn what_cannot_be_repaired_says_why_and_goes_on_when_it_can() -> Result<()> {
     ensure!(
         cluster
             .dfsctl_ok(&["repair", "queue"])?
-            .contains("no chunk lacks a copy")
+            .contains("no chunk is under-replicated")
     );
     cluster.finish([mount])
 }
 
-/// The state of the copies while two nodes die one after the other.
+/// The replica counts while two nodes die one after the other.
 #[test]
-fn chunks_with_one_copy_are_repaired_before_all_others() -> Result<()> {
+fn chunks_with_one_replica_are_repaired_first() -> Result<()> {
     let mut cluster = Cluster::builder().storages(5).faults().start()?;
     let mount = cluster.mount()?;
     let stored = store(&mount, 16, 20)?;
@@ -325,8 +326,8 @@ fn chunks_with_one_copy_are_repaired_before_all_others() -> Result<()> {
     cluster.dfsctl_ok(&["repair", "limits", "--rate", "0"])?;
     cluster.wait_healthy()?;
     stored.read_all(&mount)?;
-    // The event log also shows the order: for each number of live copies, the last time that such a chunk got another
-    // one.
+    // The event log also shows the order: for each number of live replicas, the last time that such
+    // a chunk got another one.
     let last = |events: &[Value], live: u64| {
         let of_these = events
             .iter()
@@ -335,7 +336,7 @@ fn chunks_with_one_copy_are_repaired_before_all_others() -> Result<()> {
             .filter_map(|event| event["fields"]["to_ns"].as_i64())
             .max()
     };
-    wait::until("the events tell the order", || {
+    wait::until("the events show the order", || {
         let output =
             cluster.dfsctl_ok(&["events", "--json", "--kind", "repair-progress", "-n", "0"]);
         let events: Vec<Value> = output
@@ -344,7 +345,7 @@ fn chunks_with_one_copy_are_repaired_before_all_others() -> Result<()> {
             .unwrap_or_default();
         last(&events, 1).is_some() && last(&events, 1) < last(&events, 2)
     })?;
-    // The dead nodes cannot be asked, but they are not needed either.
+    // The dead nodes are unreachable, but they are not needed either.
     cluster.dfsctl_ok(&["fsck"])?;
     cluster.start("storage-1")?;
     cluster.start("storage-2")?;

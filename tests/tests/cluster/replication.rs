@@ -1,4 +1,4 @@
-//! The number of copies is changed while the cluster runs.
+//! The replication factor is changed while the cluster runs.
 
 use std::{fs, io::Write as _};
 
@@ -13,7 +13,7 @@ use dfs_tests::{
 const CHUNKS: usize = 6;
 
 #[test]
-fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
+fn replication_factor_can_be_raised_and_lowered() -> Result<()> {
     let builder = Cluster::builder()
         .meta_flag("--replication", "1")
         .meta_flag("--trim-grace", "1s");
@@ -28,7 +28,7 @@ fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
     let mut mount = cluster.mount()?;
     let [old, open] = [1, 2].map(|seed| files::noise(seed, 2 * CHUNK + 777));
     files::write(&mount.join("old"), &old)?;
-    // One chunk of this file is stored before the change, with one copy, and published after it.
+    // One chunk of this file is stored before the change, with one replica, and committed after it.
     let mut writer = files::start_writer(&mount.join("open"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
     let (before, after) = open.split_at(CHUNK);
@@ -39,18 +39,19 @@ fn a_cluster_that_grows_keeps_more_copies_and_fewer_again() -> Result<()> {
             .is_ok_and(|chunks| chunks.len() >= 4)
     })?;
 
-    let refused = cluster.dfsctl(&["replication", "set", "3"])?;
+    let rejected = cluster.dfsctl(&["replication", "set", "3"])?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("every write would fail"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("every write would fail"),
+        "{rejected:?}"
     );
     cluster.start_all()?;
-    let told = cluster.dfsctl_ok(&["replication", "set", "3"])?;
+    let response = cluster.dfsctl_ok(&["replication", "set", "3"])?;
     ensure!(
-        told.starts_with("3 copies of each chunk; a write is acknowledged when 2 are durable\n"),
-        "{told}"
+        response.starts_with("each chunk has 3 replicas; a write is acknowledged when 2 are durable\n"),
+        "{response}"
     );
-    // The change is one log entry: it is there after a crash right behind it, and the copies are made all the same.
+    // The change is one log entry: it survives a crash right after it, and the replicas are still
+    // created.
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     input.write_all(after)?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{Builder, Cluster, Mount, Output, bins, cluster, crash, files, process, wait};
 
 /// The crash points of both commands, in order.
-const STEPS: [&str; 4] = ["anew-begun", "anew-snapshot", "anew-voted", "anew-purged"];
+const STEPS: [&str; 4] = ["recovery-started", "recovery-snapshot-written", "recovery-voted", "recovery-purged"];
 /// Small chunks, so that a file has several.
 const CHUNK: usize = 64 << 10;
 
@@ -67,7 +67,7 @@ fn dies(args: &[&str], point: &str) -> Result<()> {
         .env(crash::VARIABLE, point)
         .stdin(Stdio::null())
         .output()?;
-    crash::died_there(
+    crash::ensure_crashed_at(
         output.status,
         point,
         &String::from_utf8_lossy(&output.stderr),
@@ -122,7 +122,7 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
         done.code == 0
             && done
                 .stdout
-                .contains("lost: every change of the tree since then"),
+                .contains("lost: all namespace changes since then"),
         "{done:?}"
     );
 
@@ -136,14 +136,14 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
         "what was written since is kept"
     );
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
-    // The data written after the backup is not wanted back, so it is deleted.
-    let copies = format!("{} copies", 3 * chunks(100, 6));
-    wait::until("the inventories tell what is given up", || {
-        let told = cluster.dfsctl_ok(&["meta", "restore-finish", "--dry-run"]);
-        told.is_ok_and(|told| told.contains(&copies) && told.contains("nothing was changed"))
+    // The data written after the backup is not needed, so it is deleted.
+    let copies = format!("{} orphan replicas", 3 * chunks(100, 6));
+    wait::until("the chunk reports list the orphans", || {
+        let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--dry-run"]);
+        response.is_ok_and(|response| response.contains(&copies) && response.contains("nothing was changed"))
     })?;
-    let told = cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
-    ensure!(told.contains(&copies), "{told}");
+    let response = cluster.dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
+    ensure!(response.contains(&copies), "{response}");
     wait::until("what no file lists is gone", || {
         cluster
             .count_chunk_files()
@@ -154,7 +154,7 @@ fn a_restore_is_repeated_from_each_of_its_steps() -> Result<()> {
 }
 
 #[test]
-fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()> {
+fn rescue_after_quorum_loss_survives_each_crash_point() -> Result<()> {
     let mut cluster = builder().metas(3).start()?;
     let mut mount = cluster.mount()?;
     let stored = store(&mount, 0, 12)?;
@@ -175,7 +175,7 @@ fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()
         fs::remove_dir_all(cluster.data_dir(lost))?;
     }
     let data = cluster.data_dir("meta-2");
-    let index = what_is_told(&data)?;
+    let index = check_rescue_preview(&data)?;
 
     let data = data.display().to_string();
     let args = ["rescue", "--data-dir", &data, "--confirm", &index];
@@ -185,7 +185,7 @@ fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()
     }
     let done = dfs_meta(&args)?;
     ensure!(
-        done.code == 0 && done.stdout.contains("meta-2 is the only metadata node now"),
+        done.code == 0 && done.stdout.contains("meta-2 is now the only metadata node"),
         "{done:?}"
     );
 
@@ -215,26 +215,26 @@ fn two_of_three_are_lost_and_the_rescue_is_cut_short_at_each_step() -> Result<()
 
 /// Checks that a rescue first reports the lost nodes, the end of the log, and what may be lost. Returns the index to
 /// confirm.
-fn what_is_told(data: &Path) -> Result<String> {
+fn check_rescue_preview(data: &Path) -> Result<String> {
     let data = data.display().to_string();
-    let told = dfs_meta(&["rescue", "--data-dir", &data])?;
-    ensure!(told.code != 0, "{told:?}");
+    let response = dfs_meta(&["rescue", "--data-dir", &data])?;
+    ensure!(response.code != 0, "{response:?}");
     for words in [
         "metadata node meta-2 of cluster",
         "other metadata nodes: meta-1, meta-3",
         "its log ends with entry",
-        "are known to be agreed on",
+        "are known to be committed",
         "files and directories",
-        "what may be lost: every change that the other nodes agreed on after entry",
-        "If one of the others can be brought back with its data, do that instead",
+        "what may be lost: all changes that the other nodes committed after entry",
+        "If another node can be brought back with its data, do that instead",
     ] {
         ensure!(
-            told.stdout.contains(words),
+            response.stdout.contains(words),
             "{words:?} is not in {}",
-            told.stdout
+            response.stdout
         );
     }
-    let index = told
+    let index = response
         .stderr
         .trim()
         .rsplit("--confirm ")
@@ -242,9 +242,9 @@ fn what_is_told(data: &Path) -> Result<String> {
         .and_then(|rest| rest.split(' ').next());
     let index = index.context("the index")?.to_owned();
     ensure!(
-        told.stdout.contains(&format!("after entry {index}")),
+        response.stdout.contains(&format!("after entry {index}")),
         "{index}: {}",
-        told.stdout
+        response.stdout
     );
     let wrong = dfs_meta(&["rescue", "--data-dir", &data, "--confirm", "1"])?;
     ensure!(

@@ -140,7 +140,7 @@ fn the_log_on_disk_stays_bounded() -> Result<()> {
 }
 
 #[test]
-fn a_storage_node_that_was_away_is_welcome_again() -> Result<()> {
+fn storage_node_rejoins_after_downtime() -> Result<()> {
     let mut cluster = Cluster::builder().storages(4).faults().start()?;
     let mount = cluster.mount()?;
     for i in 0..30 {

@@ -58,7 +58,7 @@ impl Case {
     }
 
     /// Number of lines of the manifest after its header.
-    fn noted(&self) -> usize {
+    fn manifest_entries(&self) -> usize {
         let text = self
             .manifest()
             .and_then(|path| Ok(fs::read_to_string(path)?))
@@ -87,14 +87,14 @@ impl Case {
             .args(self.args(cluster, false))
             .env(crash::VARIABLE, point)
             .output()?;
-        crash::died_there(
+        crash::ensure_crashed_at(
             output.status,
             point,
             &String::from_utf8_lossy(&output.stderr),
         )?;
-        let noted = self.noted() as u64;
-        ensure!(noted == 20, "{noted} chunks were recorded");
-        Ok(noted)
+        let manifest_entries = self.manifest_entries() as u64;
+        ensure!(manifest_entries == 20, "{manifest_entries} chunks were recorded");
+        Ok(manifest_entries)
     }
 
     fn resume(&self, cluster: &Cluster) -> Result<Output> {
@@ -146,54 +146,54 @@ fn stored(cluster: &Cluster) -> Result<u64> {
 }
 
 /// Checks that the nodes stored no more than the file and the chunks in flight when the client was killed.
-fn nothing_twice(cluster: &Cluster) -> Result<()> {
+fn ensure_no_duplicates(cluster: &Cluster) -> Result<()> {
     let copies = stored(cluster)? / CHUNK as u64;
     let most = 3 * (CHUNKS + IN_FLIGHT) + 2;
     ensure!(
         copies <= most,
-        "{copies} copies of chunks on the disks, {most} at most were to be written"
+        "{copies} replicas on the disks, expected at most {most}"
     );
     Ok(())
 }
 
 #[test]
-fn a_killed_client_sends_only_what_is_missing() -> Result<()> {
+fn resumed_upload_sends_only_missing_chunks() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let case = Case::new(&cluster)?;
-    let noted = case.cut_off(&cluster)?;
+    let manifest_entries = case.cut_off(&cluster)?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == noted, "{noted} were noted: {done}");
-    ensure!(done["sent_chunks"] == CHUNKS - noted, "{done}");
-    ensure!(done["remarks"] == serde_json::json!([]), "{done}");
-    nothing_twice(&cluster)?;
+    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure!(done["sent_chunks"] == CHUNKS - manifest_entries, "{done}");
+    ensure!(done["warnings"] == serde_json::json!([]), "{done}");
+    ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
 }
 
 #[test]
-fn an_upload_goes_on_after_its_session_has_ended() -> Result<()> {
+fn upload_resumes_after_session_expiry() -> Result<()> {
     let cluster = Cluster::builder()
         .meta_flag("--session-lease", "10s")
         .start()?;
     let case = Case::new(&cluster)?;
-    let noted = case.cut_off(&cluster)?;
+    let manifest_entries = case.cut_off(&cluster)?;
     wait::until("the session ends", || {
         cluster
             .status()
-            .is_ok_and(|status| status["pending_files"] == 0 && status["sessions"] == 0)
+            .is_ok_and(|status| status["write_leases"] == 0 && status["sessions"] == 0)
     })?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == noted, "{noted} were noted: {done}");
-    nothing_twice(&cluster)?;
+    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
 }
 
 #[test]
-fn an_upload_goes_on_at_another_leader_and_after_a_restart_of_all() -> Result<()> {
+fn upload_resumes_after_failover_and_full_restart() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let case = Case::new(&cluster)?;
-    let noted = case.cut_off(&cluster)?;
+    let manifest_entries = case.cut_off(&cluster)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
     wait::until("another leader", || {
@@ -207,8 +207,8 @@ fn an_upload_goes_on_at_another_leader_and_after_a_restart_of_all() -> Result<()
     }
     cluster.start_all()?;
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == noted, "{noted} were noted: {done}");
-    nothing_twice(&cluster)?;
+    ensure!(done["reused_chunks"] == manifest_entries, "{manifest_entries} were noted: {done}");
+    ensure_no_duplicates(&cluster)?;
     case.check(&cluster, &case.sha256)?;
     cluster.finish([])
 }
@@ -225,10 +225,10 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
             .args(case.args(&cluster, false))
             .stdout(Stdio::piped())
             .spawn()?;
-        wait::until("a part is stored", || case.noted() > 0)?;
+        wait::until("a part is stored", || case.manifest_entries() > 0)?;
         process::send(upload.id(), libc::SIGSTOP)?;
         // The manifest is deleted at the end.
-        let noted = case.noted() as u64;
+        let manifest_entries = case.manifest_entries() as u64;
         let changed = match is_replaced {
             true => files::write(&mount.join("new"), b"new")
                 .and_then(|()| fs::rename(mount.join("new"), mount.join("big"))),
@@ -236,11 +236,11 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
         };
         process::send(upload.id(), libc::SIGCONT)?;
         changed?;
-        ensure!((1..CHUNKS).contains(&noted), "the upload was over before");
+        ensure!((1..CHUNKS).contains(&manifest_entries), "the upload was over before");
         let output = upload.wait_with_output()?;
         let done: Value = serde_json::from_slice(&output.stdout)?;
         ensure!(
-            output.status.success() && done["remarks"].to_string().contains("published again"),
+            output.status.success() && done["warnings"].to_string().contains("committed again"),
             "{done}"
         );
         ensure!(done["sent_chunks"] == CHUNKS, "{done}");
@@ -253,7 +253,7 @@ fn an_upload_has_its_name_even_if_others_remove_or_replace_the_file_meanwhile() 
 fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let case = Case::new(&cluster)?;
-    let noted = case.cut_off(&cluster)?;
+    let manifest_entries = case.cut_off(&cluster)?;
     // Changes the first chunk and extends the file.
     let mut file = fs::OpenOptions::new()
         .write(true)
@@ -264,16 +264,16 @@ fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
     file.write_all(b"tail")?;
     drop(file);
     let done = case.resume_ok(&cluster)?;
-    let remarks = done["remarks"].to_string();
+    let remarks = done["warnings"].to_string();
     ensure!(
         remarks.contains("changed since the interrupted upload"),
         "{remarks}"
     );
     ensure!(
-        remarks.contains("1 chunks of") && remarks.contains("other bytes"),
+        remarks.contains("1 chunks of") && remarks.contains("changed since the previous upload"),
         "{remarks}"
     );
-    ensure!(done["reused_chunks"] == noted - 1, "{done}");
+    ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");
     case.check(&cluster, &files::sha256(&case.source)?)?;
     cluster.finish([])
 }
@@ -282,16 +282,16 @@ fn a_source_that_changed_is_named_and_never_mixed() -> Result<()> {
 fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let case = Case::new(&cluster)?;
-    let noted = case.cut_off(&cluster)?;
+    let manifest_entries = case.cut_off(&cluster)?;
     let before = fs::metadata(&case.source)?.modified()?;
     let file = fs::OpenOptions::new().write(true).open(&case.source)?;
     file.write_all_at(&[0x5a; 7], 1000)?;
     file.set_modified(before)?;
     drop(file);
     let done = case.resume_ok(&cluster)?;
-    ensure!(done["reused_chunks"] == noted - 1, "{done}");
+    ensure!(done["reused_chunks"] == manifest_entries - 1, "{done}");
     ensure!(
-        done["remarks"].to_string().contains("other bytes"),
+        done["warnings"].to_string().contains("changed since the previous upload"),
         "{done}"
     );
     case.check(&cluster, &files::sha256(&case.source)?)?;
@@ -299,23 +299,23 @@ fn changed_bytes_behind_an_unchanged_time_are_found() -> Result<()> {
 }
 
 #[test]
-fn a_manifest_of_another_cluster_is_refused_and_a_torn_one_is_named() -> Result<()> {
+fn foreign_or_torn_manifest_is_rejected() -> Result<()> {
     let one = Cluster::builder().start()?;
     let other = Cluster::builder().start()?;
     let case = Case::new(&one)?;
     case.cut_off(&one)?;
-    let refused = case.resume(&other)?;
+    let rejected = case.resume(&other)?;
     ensure!(
-        refused.code == 1 && refused.stderr.contains("wrong_cluster"),
-        "{refused:?}"
+        rejected.code == 1 && rejected.stderr.contains("wrong_cluster"),
+        "{rejected:?}"
     );
-    ensure!(refused.stderr.contains("resume it there"), "{refused:?}");
+    ensure!(rejected.stderr.contains("resume it there"), "{rejected:?}");
     // The manifest belongs to this cluster, but it is now truncated within its header.
     let path = case.manifest()?;
     let text = fs::read(&path)?;
     fs::write(&path, &text[..40])?;
     let done = case.resume_ok(&one)?;
-    ensure!(done["remarks"].to_string().contains("is damaged"), "{done}");
+    ensure!(done["warnings"].to_string().contains("is corrupt"), "{done}");
     ensure!(
         done["reused_chunks"] == 0 && done["sent_chunks"] == CHUNKS,
         "{done}"

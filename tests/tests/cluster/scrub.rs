@@ -1,4 +1,4 @@
-//! Bad copies are found, set aside, replaced and reported.
+//! Corrupt replicas are found, quarantined, replaced and reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,7 +68,7 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
-fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_read() -> Result<()>
+fn bit_flips_are_found_and_repaired_during_reads() -> Result<()>
 {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
@@ -93,8 +93,8 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
         flip(path, place * 12_000)?;
         victims.entry(node).or_default().insert(id.clone());
     }
-    // The scrub begins only when a reader has met a bad copy and has read the right bytes nevertheless. Readers prefer
-    // the fastest node, so a round may miss all bad copies, though hardly ever.
+    // The scrub begins only after a reader has hit a corrupt replica and still read the right
+    // bytes. Readers prefer the fastest node, so a round may, rarely, miss all corrupt replicas.
     let mut round = || -> Result<bool> {
         mount.remount()?;
         for (n, sum) in sums.iter().enumerate() {
@@ -103,9 +103,9 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
                 "f{n} differs"
             );
         }
-        Ok(fs::read_to_string(mount.process().log())?.contains("found a bad copy"))
+        Ok(fs::read_to_string(mount.process().log())?.contains("found a bad replica"))
     };
-    wait::until_some("a reader meets a bad copy", || {
+    wait::until_some("a reader hits a corrupt replica", || {
         round().map(|has_met| has_met.then_some(())).transpose()
     })??;
     // Otherwise the reads during the scrub would come from the page cache.
@@ -152,17 +152,17 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
     // The events are written once a second.
     wait::until("the events name them all", || {
         let named = |event: &Value| Some(event["fields"]["chunk"].as_str()?.to_owned());
-        let told = events(&cluster, "copy-quarantined").unwrap_or_default();
-        told.iter().filter_map(named).collect::<BTreeSet<_>>() == all
+        let response = events(&cluster, "copy-quarantined").unwrap_or_default();
+        response.iter().filter_map(named).collect::<BTreeSet<_>>() == all
     })?;
-    wait::until("the passes are told", || {
+    wait::until("the passes are reported", || {
         events(&cluster, "scrub-pass").is_ok_and(|events| events.len() >= 3)
     })?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
     let explained: Value =
         serde_json::from_str(&cluster.dfsctl_ok(&["explain", "/f0", "--json"])?)?;
     let nodes = explained["nodes"].as_array().context("nodes")?;
-    // Replaced copies are newer than the pass, so not every node has this time.
+    // Repaired replicas are newer than the pass, so not every node has this time.
     ensure!(
         nodes
             .iter()
@@ -173,12 +173,12 @@ fn one_flipped_bit_in_each_of_twenty_chunks_is_found_and_mended_while_files_are_
 }
 
 #[test]
-fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted() -> Result<()> {
+fn chunk_without_intact_replica_is_reported_and_kept() -> Result<()> {
     let mut cluster = Cluster::builder()
-        .storage_flag("--quarantine-keep", "0s")
+        .storage_flag("--quarantine-retention", "0s")
         .storage_flag("--quarantine-size", "0")
         .faults()
-        .expect_log("the last live copy")
+        .expect_log("the last live replica")
         .start()?;
     let mut mount = cluster.mount_with("timeout=5s")?;
     files::write_noise(&mount.join("bad"), 1, CHUNK as u64)?;
@@ -202,7 +202,8 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
         .into_iter()
         .find(|(_, path)| of_file(path));
     let (id, _) = found.context("a chunk")?;
-    // Damage the same position in all copies. Otherwise a reader would combine the good blocks of different copies.
+    // Corrupt the same position in all replicas. Otherwise a reader would combine the intact blocks
+    // of different replicas.
     for node in nodes {
         flip(&chunks(&cluster, node)?[&id], 100_000)?;
     }
@@ -232,8 +233,8 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
         "{explained:?}"
     );
     ensure!(files::sha256(&mount.join("good"))? == sum);
-    // The quarantine may keep nothing, but must keep these copies because there is no good one. Each start checks the
-    // limit immediately.
+    // The quarantine limit is zero, but these replicas must be kept because there is no intact one.
+    // Each start checks the limit immediately.
     for node in nodes {
         cluster.stop(node)?;
         cluster.start(node)?;
@@ -252,7 +253,7 @@ fn a_chunk_without_a_good_copy_is_an_error_is_named_and_nothing_of_it_is_deleted
 }
 
 #[test]
-fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
+fn pass_resumes_from_checkpoint_after_sigkill() -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()
         .storage_flag("--scrub-tranquility", "1000")
@@ -269,9 +270,9 @@ fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
     wait::until("the pass is noted", cursor)?;
     let before = scrub(&cluster, node)?;
     cluster.kill(node)?;
-    let noted = fs::read_to_string(&file)?;
+    let manifest_entries = fs::read_to_string(&file)?;
     let value = |key: &str| -> Result<u64> {
-        let line = noted
+        let line = manifest_entries
             .lines()
             .rev()
             .find_map(|line| line.strip_prefix(&format!("{key} = ")))
@@ -282,22 +283,22 @@ fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
     let chunks = value("chunks")?;
     ensure!(
         chunks > 0 && chunks <= number(&before["chunks"]) + 64,
-        "{noted}\n{before}"
+        "{manifest_entries}\n{before}"
     );
     // The leader shows the last report of the killed process until the new one reports.
     let last = scrub(&cluster, node)?;
     cluster.start(node)?;
     cluster.wait_alive(3)?;
-    let after = wait::until_some("it goes on", || {
+    let after = wait::until_some("the scrub continues", || {
         scrub(&cluster, node)
             .ok()
             .filter(|now| now["scrub"] == "running" && *now != last)
     })?;
     ensure!(
         number(&after["started_ns"]) == started,
-        "it began anew: {after}"
+        "the pass restarted: {after}"
     );
-    ensure!(number(&after["chunks"]) >= chunks, "{after} behind {noted}");
+    ensure!(number(&after["chunks"]) >= chunks, "{after} behind {manifest_entries}");
     // A paused scrub stays paused, even after a restart.
     cluster.dfsctl_ok(&["scrub", "pause", node])?;
     wait::until("it stands still", || {
@@ -318,7 +319,7 @@ fn a_pass_goes_on_from_its_checkpoint_after_kill_9() -> Result<()> {
         "{paused}"
     );
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
-    wait::until("it goes on", || {
+    wait::until("the scrub continues", || {
         scrub(&cluster, node).is_ok_and(|now| number(&now["chunks"]) > number(&paused["chunks"]))
     })?;
     cluster.finish([mount])
@@ -336,9 +337,9 @@ fn a_scrub_is_resumed_by_a_leader_that_did_not_pause_it() -> Result<()> {
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
-    wait::until("it has told the new leader", || is_paused(&cluster))?;
+    wait::until("the node has reported to the new leader", || is_paused(&cluster))?;
     cluster.dfsctl_ok(&["scrub", "resume", node])?;
-    wait::until("it goes on", || {
+    wait::until("the scrub continues", || {
         scrub(&cluster, node)
             .is_ok_and(|disk| disk["scrub"].is_string() && disk["scrub"] != "paused")
     })?;
@@ -362,7 +363,7 @@ fn a_truncated_chunk_file_is_replaced() -> Result<()> {
     wait::until("it is set aside", || {
         quarantined(&cluster, node).is_ok_and(|found| found.contains(&id))
     })?;
-    wait::until("it is whole again", || {
+    wait::until("the replica is intact again", || {
         fs::metadata(&path).is_ok_and(|meta| meta.len() == size)
     })?;
     cluster.wait_healthy()?;
@@ -371,10 +372,10 @@ fn a_truncated_chunk_file_is_replaced() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// The node dies after it has set a copy aside but before it has reported this. The test creates the resulting state of
-/// its directory.
+/// The node dies after it has quarantined a replica but before it has reported this. The test
+/// creates the resulting state of its directory.
 #[test]
-fn the_inventory_tells_what_a_killed_node_could_not() -> Result<()> {
+fn chunk_report_reveals_unreported_quarantine() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
     let sum = files::write_noise(&mount.join("f"), 1, CHUNK as u64)?;
@@ -392,13 +393,13 @@ fn the_inventory_tells_what_a_killed_node_could_not() -> Result<()> {
     cluster.wait_alive(3)?;
     wait::until("it is replaced", || path.exists())?;
     cluster.wait_healthy()?;
-    ensure!(number(&scrub(&cluster, node)?["quarantined_copies"]) == 1);
+    ensure!(number(&scrub(&cluster, node)?["quarantined_replicas"]) == 1);
     ensure!(files::sha256(&mount.join("f"))? == sum);
     cluster.finish([mount])
 }
 
 #[test]
-fn orders_name_nodes_that_exist_and_say_who_has_not_taken_them() -> Result<()> {
+fn commands_validate_nodes_and_report_pending_ones() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let unknown = cluster.dfsctl(&["scrub", "start", "storage-9"])?;
     ensure!(
@@ -418,8 +419,8 @@ fn orders_name_nodes_that_exist_and_say_who_has_not_taken_them() -> Result<()> {
         partly.code == 8 && partly.stderr.contains("storage-2"),
         "{partly:?}"
     );
-    let told: Value = serde_json::from_str(&partly.stdout)?;
-    let taken: BTreeSet<&str> = told["taken"]
+    let response: Value = serde_json::from_str(&partly.stdout)?;
+    let taken: BTreeSet<&str> = response["accepted"]
         .as_array()
         .context("names")?
         .iter()
@@ -427,12 +428,12 @@ fn orders_name_nodes_that_exist_and_say_who_has_not_taken_them() -> Result<()> {
         .collect();
     ensure!(
         taken == BTreeSet::from(["storage-1", "storage-3"]),
-        "{told}"
+        "{response}"
     );
     cluster.start("storage-2")?;
     cluster.wait_alive(3)?;
-    // The order is still pending for this node.
-    wait::until("it is told", || {
+    // The command is still pending for this node.
+    wait::until("the node receives the command", || {
         scrub(&cluster, "storage-2").is_ok_and(|now| now["scrub"] == "paused")
     })?;
     cluster.finish([])

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
-    Background, Cluster, background, bins,
+    DaemonMount, Cluster, background, bins,
     files::{self, errno, noise},
     process, program, wait,
 };
@@ -72,8 +72,8 @@ fn fcntl(file: &File, command: i32, kind: i32) -> io::Result<()> {
     }
 }
 
-/// Repeatedly creates, fills, renames, reads and removes files until told to stop. Counts the rounds and returns the
-/// errors.
+/// Repeatedly creates, fills, renames, reads and removes files until stopped. Counts the rounds and
+/// returns the errors.
 fn busy(
     dir: &Path,
     me: usize,
@@ -117,7 +117,7 @@ fn busy(
 
 /// Runs several busy programs on the mount during `event`, and returns their errors.
 fn during(
-    mount: &Background,
+    mount: &DaemonMount,
     event: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<(&'static str, io::Error)>> {
     const PROGRAMS: usize = 4;
@@ -131,7 +131,7 @@ fn during(
             .collect();
         let until = |more: u64| {
             let goal = rounds.load(Ordering::Relaxed) + more;
-            wait::until("programs go on", || rounds.load(Ordering::Relaxed) >= goal)
+            wait::until("the workers make progress", || rounds.load(Ordering::Relaxed) >= goal)
         };
         let outcome = until(8).and_then(|()| event()).and_then(|()| until(16));
         stop.store(true, Ordering::Relaxed);
@@ -144,15 +144,15 @@ fn during(
 }
 
 #[test]
-fn a_mount_whose_process_is_killed_goes_on() -> Result<()> {
+fn mount_survives_sigkill_of_its_process() -> Result<()> {
     let cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     files::write(&mount.join("before"), &noise(1, 5_000_000))?;
     for round in 1..=3_u64 {
         let errors = during(&mount, || {
             let before = mount.kill_server()?;
             let killed = Instant::now();
-            // A name that the kernel has not cached, so the next process must answer.
+            // A name that the kernel has not cached, so the next process must respond.
             ensure!(errno(fs::metadata(mount.join(format!("absent-{round}")))) == libc::ENOENT);
             eprintln!("answered {:?} after the kill", killed.elapsed());
             mount.until_served_by_another(before).map(drop)
@@ -192,9 +192,9 @@ fn a_mount_whose_process_is_killed_goes_on() -> Result<()> {
 }
 
 #[test]
-fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()> {
+fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
     let mut cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     let old = noise(1, 6_000_000);
     for name in ["replaced", "removed", "kept"] {
@@ -213,8 +213,8 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
         ["replaced", "removed"].map(|name| both().open(mount.join(name)).expect("it is there"));
     fs::rename(mount.join("new"), mount.join("replaced"))?;
     fs::remove_file(mount.join("removed"))?;
-    // Ask before anything is written, because this starts a program. That program closes the descriptors that it
-    // inherits, which would publish the files.
+    // Query before anything is written, because this starts a process. That process closes the
+    // descriptors that it inherits, which would commit the files.
     let before = mount.server()?;
     let mut append = OpenOptions::new()
         .append(true)
@@ -257,7 +257,7 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
                     .and_then(|_| file.read(&mut [0; 10]))
             ) == libc::EIO
         );
-        ensure!(errno(files::close(file)) == libc::EIO, "close must tell");
+        ensure!(errno(files::close(file)) == libc::EIO, "close must report the error");
     }
     ensure!(fs::read(mount.join("log"))? == b"one\ntwo\n");
     ensure!(fs::read(mount.join("kept"))? == old);
@@ -285,7 +285,7 @@ fn open_files_survive_the_process_but_for_what_was_not_published() -> Result<()>
 #[test]
 fn locks_survive_the_process() -> Result<()> {
     let mut cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     for name in ["flocked", "recorded"] {
         files::write(&mount.join(name), &[0; 100])?;
@@ -324,7 +324,7 @@ fn locks_survive_the_process() -> Result<()> {
 #[test]
 fn locks_of_an_earlier_process_end_with_their_files() -> Result<()> {
     let mut cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
     wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
@@ -376,7 +376,7 @@ fn a_lock_ends_although_the_next_process_cannot_reach_the_cluster() -> Result<()
             builder.expect_log(words)
         })
         .start()?;
-    let mount = Background::start(&cluster, "m", "timeout=8s")?;
+    let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     let other = cluster.mount()?;
     files::write(&mount.join("f"), &[0; 100])?;
     wait::within("it is seen", wait::SEEN_WITHIN, || other.join("f").exists())?;
@@ -401,13 +401,13 @@ fn a_lock_ends_although_the_next_process_cannot_reach_the_cluster() -> Result<()
 
 #[test]
 fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()> {
-    // With such long names, a program reads about a hundred entries at once.
+    // With such long names, one getdents(2) call returns about a hundred entries.
     const ENTRIES: usize = 600;
     let cluster = DIED.iter().fold(Cluster::builder(), |builder, words| {
         builder.expect_log(words)
     });
     let cluster = cluster.expect_log("the next entry is unknown").start()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     let fill = |entries: usize| {
@@ -427,7 +427,8 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
         "{} entries were not shown",
         files::names(&dir)?.len()
     );
-    // After a crash nobody knows where the program was. It is told so, unless it has read everything.
+    // After a crash the directory position is unknown. The reader gets an error, unless it has read
+    // everything.
     for (entries, is_told) in [(ENTRIES, true), (10, false)] {
         fill(entries)?;
         let mut listing = fs::read_dir(&dir)?;
@@ -446,10 +447,10 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
 }
 
 #[test]
-fn a_log_goes_on_after_the_process_has_died_with_a_line() -> Result<()> {
+fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     let cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "commit=0")?;
-    // Asked before the log is open, because this starts a program.
+    let mount = DaemonMount::start(&cluster, "m", "commit=0")?;
+    // Queried before the log is open, because this starts a process.
     let before = mount.server()?;
     let mut log = OpenOptions::new()
         .append(true)
@@ -459,7 +460,7 @@ fn a_log_goes_on_after_the_process_has_died_with_a_line() -> Result<()> {
     log.sync_all()?;
     log.write_all(b"lost\n")?;
     process::send(before, libc::SIGKILL)?;
-    // Once the next process has answered, nothing is asked of the dead one any more.
+    // Once the next process has responded, no request is pending on the dead one.
     ensure!(errno(fs::metadata(mount.join("absent"))) == libc::ENOENT);
     log.write_all(b"two\n")?;
     ensure!(errno(log.sync_all()) == libc::EIO, "a line is missing");
@@ -472,9 +473,9 @@ fn a_log_goes_on_after_the_process_has_died_with_a_line() -> Result<()> {
 }
 
 #[test]
-fn an_upgrade_is_not_noticed() -> Result<()> {
+fn upgrade_is_transparent() -> Result<()> {
     let cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let mut written = File::create(mount.join("written"))?;
     written.write_all(&noise(1, 5_000_000))?;
     let mut read = File::open(mount.join("written"))?;
@@ -483,17 +484,17 @@ fn an_upgrade_is_not_noticed() -> Result<()> {
     for _ in 0..3 {
         let errors = during(&mount, || {
             let before = mount.server()?;
-            let told = program::dfsctl(&[
+            let response = program::dfsctl(&[
                 "mount",
                 "upgrade",
                 mount.path().to_str().context("text")?,
                 "--json",
             ])?;
-            ensure!(told.code == 0, "{told:?}");
-            let told: serde_json::Value = serde_json::from_str(&told.stdout)?;
+            ensure!(response.code == 0, "{response:?}");
+            let response: serde_json::Value = serde_json::from_str(&response.stdout)?;
             ensure!(
-                told["before"]["pid"] == before && told["now"]["pid"] == mount.server()?,
-                "{told}"
+                response["before"]["pid"] == before && response["now"]["pid"] == mount.server()?,
+                "{response}"
             );
             Ok(())
         })?;
@@ -516,9 +517,9 @@ fn an_upgrade_is_not_noticed() -> Result<()> {
 }
 
 #[test]
-fn an_upgrade_that_would_lose_something_is_refused() -> Result<()> {
+fn lossy_upgrade_is_rejected() -> Result<()> {
     let mut cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     let upgrade =
         |path: &Path| program::dfsctl(&["mount", "upgrade", path.to_str().context("text")?]);
     let path = mount.join("temporary");
@@ -531,10 +532,10 @@ fn an_upgrade_that_would_lose_something_is_refused() -> Result<()> {
     temporary.write_all(b"only here")?;
     fs::remove_file(&path)?;
     let server = mount.server()?;
-    let refused = upgrade(mount.path())?;
+    let rejected = upgrade(mount.path())?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("without a name"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("without a name"),
+        "{rejected:?}"
     );
     ensure!(mount.server()? == server);
     let mut content = String::new();
@@ -546,29 +547,30 @@ fn an_upgrade_that_would_lose_something_is_refused() -> Result<()> {
     files::write(&path, b"published")?;
     let unwritten = OpenOptions::new().write(true).open(&path)?;
     fs::remove_file(&path)?;
-    let refused = upgrade(mount.path())?;
+    let rejected = upgrade(mount.path())?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("without a name"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("without a name"),
+        "{rejected:?}"
     );
     drop(unwritten);
     let done = upgrade(mount.path())?;
     ensure!(done.code == 0, "{done:?}");
     let foreground = cluster.mount()?;
-    let refused = upgrade(foreground.path())?;
+    let rejected = upgrade(foreground.path())?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("no supervisor"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("no supervisor"),
+        "{rejected:?}"
     );
     mount.unmount()?;
     cluster.finish([foreground])
 }
 
 #[test]
-fn an_upgrade_while_the_cluster_is_away_is_refused_and_loses_nothing() -> Result<()> {
+fn upgrade_without_cluster_is_rejected_without_loss() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = Background::start(&cluster, "m", "timeout=8s")?;
-    // Waits for the end of its input. If it were started later, it would first close its copy of the file, and publish it.
+    let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
+    // Waits for the end of its input. If it were started later, it would first close its inherited
+    // descriptor, and commit the file.
     let upgrade = process::command(Path::new("sh"))
         .args(["-c", "read go; exec \"$0\" mount upgrade \"$1\""])
         .args([bins::path("dfsctl")?.as_path(), mount.path()])
@@ -578,11 +580,11 @@ fn an_upgrade_while_the_cluster_is_away_is_refused_and_loses_nothing() -> Result
     let mut written = File::create(mount.join("written"))?;
     written.write_all(b"not synced")?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
-    let refused = upgrade.wait_with_output()?;
+    let rejected = upgrade.wait_with_output()?;
     cluster.node("meta-1").signal(libc::SIGCONT)?;
-    let why = String::from_utf8_lossy(&refused.stderr);
+    let why = String::from_utf8_lossy(&rejected.stderr);
     ensure!(
-        !refused.status.success() && why.contains("the cluster does not answer"),
+        !rejected.status.success() && why.contains("the cluster does not answer"),
         "{why}"
     );
     wait::until("it works again", || fs::read_dir(mount.path()).is_ok())?;
@@ -596,7 +598,7 @@ fn an_upgrade_while_the_cluster_is_away_is_refused_and_loses_nothing() -> Result
 #[test]
 fn the_status_of_a_mount_is_known_while_an_upgrade_is_in_progress() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = Background::start(&cluster, "m", "timeout=60s")?;
+    let mount = DaemonMount::start(&cluster, "m", "timeout=60s")?;
     let before = mount.server()?;
     cluster.node("meta-1").signal(libc::SIGSTOP)?;
     let mut first = process::command(&bins::path("dfsctl")?)
@@ -606,27 +608,28 @@ fn the_status_of_a_mount_is_known_while_an_upgrade_is_in_progress() -> Result<()
     wait::until("the upgrade has begun", || {
         mount
             .report()
-            .is_ok_and(|report| report["is_handing_over"] == true)
+            .is_ok_and(|report| report["is_upgrading"] == true)
     })?;
     let path = mount.path().to_str().context("text")?;
-    // On a busy machine, dfsctl may not wait long enough for the answer.
-    wait::until("a second one is refused", || {
+    // On a busy machine, dfsctl may time out.
+    wait::until("a second upgrade is rejected", || {
         let second = program::dfsctl(&["mount", "upgrade", path]);
-        second.is_ok_and(|told| told.code != 0 && told.stderr.contains("handing-over"))
+        second.is_ok_and(|response| response.code != 0 && response.stderr.contains("upgrading"))
     })?;
     cluster.node("meta-1").signal(libc::SIGCONT)?;
-    ensure!(first.wait()?.success(), "it goes on");
+    ensure!(first.wait()?.success(), "the upgrade continues");
     ensure!(mount.server()? != before);
     mount.unmount()?;
     cluster.finish([])
 }
 
 #[test]
-fn an_upgrade_while_storage_is_away_is_refused_and_loses_nothing() -> Result<()> {
+fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = Background::start(&cluster, "m", "timeout=20s")?;
+    let mount = DaemonMount::start(&cluster, "m", "timeout=20s")?;
     let path = mount.join("written");
-    // This program must not have the file open itself: every program that it starts would close a copy, and publish it.
+    // The test must not have the file open itself: every process that it starts would close an
+    // inherited descriptor, and commit the file.
     let mut tee = process::command(Path::new("tee"))
         .arg(&path)
         .stdin(Stdio::piped())
@@ -640,10 +643,10 @@ fn an_upgrade_while_storage_is_away_is_refused_and_loses_nothing() -> Result<()>
     for node in 1..=3 {
         cluster.kill(&format!("storage-{node}"))?;
     }
-    let refused = program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?])?;
+    let rejected = program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?])?;
     ensure!(
-        refused.code != 0 && refused.stderr.contains("cannot publish the files"),
-        "{refused:?}"
+        rejected.code != 0 && rejected.stderr.contains("cannot publish the files"),
+        "{rejected:?}"
     );
     cluster.start_all()?;
     cluster.wait_alive(3)?;
@@ -656,14 +659,14 @@ fn an_upgrade_while_storage_is_away_is_refused_and_loses_nothing() -> Result<()>
 }
 
 #[test]
-fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<()> {
-    let said = [
+fn failed_upgrade_keeps_old_binary() -> Result<()> {
+    let output_text = [
         "cannot serve the mount",
         "to serve the mount",
         "talks to the kernel in a different way",
         DIED[0],
     ];
-    let cluster = said
+    let cluster = output_text
         .iter()
         .fold(Cluster::builder(), |builder, words| {
             builder.expect_log(words)
@@ -672,7 +675,7 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
     let mount_dfs = bins::path("mount.dfs")?;
     let installed = cluster.dir().join("mount.dfs");
     fs::copy(&mount_dfs, &installed)?;
-    let mount = Background::start_program(&installed, &cluster, "m", "", "")?;
+    let mount = DaemonMount::start_program(&installed, &cluster, "m", "", "")?;
     let mut written = File::create(mount.join("written"))?;
     written.write_all(b"before ")?;
     let mut read = File::open(mount.join("written"))?;
@@ -686,8 +689,9 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
         fs::set_permissions(&aside, fs::Permissions::from_mode(0o755))?;
         fs::rename(&aside, &installed)
     };
-    // A program that ends at once; one that does not understand its command line; one that opens all remaining files and
-    // then finds that the mount was created with other settings; and a file that is not a program.
+    // A binary that exits at once; one that rejects its command line; one that opens all remaining
+    // files and then finds that the mount was created with other settings; and a file that is not
+    // executable.
     for (next, why) in [
         ("#!/bin/sh\nexit 3\n", "without a message"),
         (&wrapped("--unheard-of"), "unheard-of"),
@@ -699,10 +703,10 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
     ] {
         let before = mount.server()?;
         install(next)?;
-        let told = upgrade()?;
+        let response = upgrade()?;
         ensure!(
-            told.code != 0 && told.stderr.contains(why) && told.stderr.contains("still served by"),
-            "{told:?}"
+            response.code != 0 && response.stderr.contains(why) && response.stderr.contains("still served by"),
+            "{response:?}"
         );
         ensure!(
             mount.server()? != before,
@@ -715,14 +719,14 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
     // Once the original program is back in its place, the upgrade succeeds.
     fs::remove_file(&installed)?;
     fs::copy(&mount_dfs, &installed)?;
-    let told = upgrade()?;
-    ensure!(told.code == 0, "{told:?}");
+    let response = upgrade()?;
+    ensure!(response.code == 0, "{response:?}");
     // A program that was installed after that is not needed to continue, neither after an upgrade nor after a crash.
     install("no program")?;
-    let told = upgrade()?;
+    let response = upgrade()?;
     ensure!(
-        told.code != 0 && told.stderr.contains("still served by"),
-        "{told:?}"
+        response.code != 0 && response.stderr.contains("still served by"),
+        "{response:?}"
     );
     files::close(written)?;
     let before = mount.kill_server()?;
@@ -743,8 +747,8 @@ fn an_upgrade_to_a_program_that_cannot_take_over_leaves_the_old_one() -> Result<
 #[test]
 fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_more() -> Result<()>
 {
-    let said = ["cannot serve the mount", "to serve the mount", DIED[0]];
-    let cluster = said
+    let output_text = ["cannot serve the mount", "to serve the mount", DIED[0]];
+    let cluster = output_text
         .iter()
         .fold(Cluster::builder(), |builder, words| {
             builder.expect_log(words)
@@ -759,7 +763,7 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
         config.display(),
         logs.join("m").display()
     );
-    let mount = Background::start(&cluster, "m", &options)?;
+    let mount = DaemonMount::start(&cluster, "m", &options)?;
     fs::write(&config, "no configuration")?;
     fs::remove_dir_all(&logs)?;
     let before = mount.kill_server()?;
@@ -772,14 +776,14 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
             .is_some_and(|why| why.contains("logs of the mount")),
         "{report}"
     );
-    // An upgrade also takes the present configuration, or says why it cannot.
+    // An upgrade also loads the current configuration, or reports why it cannot.
     let path = mount.path().to_str().context("text")?;
-    let told = program::dfsctl(&["mount", "upgrade", path])?;
+    let response = program::dfsctl(&["mount", "upgrade", path])?;
     ensure!(
-        told.code != 0
-            && told.stderr.contains("mount.toml")
-            && told.stderr.contains("still served by"),
-        "{told:?}"
+        response.code != 0
+            && response.stderr.contains("mount.toml")
+            && response.stderr.contains("still served by"),
+        "{response:?}"
     );
     fs::write(&config, "cache = \"7\"")?;
     mount.upgrade()?;
@@ -814,10 +818,10 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
     let cluster = cluster()?;
     let installed = cluster.dir().join("mount.dfs");
     fs::copy(bins::path("mount.dfs")?, &installed)?;
-    let mount = Background::start_program(&installed, &cluster, "m", "", "")?;
+    let mount = DaemonMount::start_program(&installed, &cluster, "m", "", "")?;
     let held = hold_connection(mount.server()?)?;
     let dir = File::open(mount.path())?;
-    // Asks for names that do not exist, until there is nobody to answer.
+    // Looks up names that do not exist, until no process responds.
     let asking = thread::spawn(move || {
         let ask = |name: u64| rustix::fs::statat(&dir, name.to_string(), AtFlags::empty()).err();
         (0..).find_map(|name| ask(name).filter(|error| *error != Errno::NOENT))
@@ -832,7 +836,7 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
         .arg(mount.path())
         .spawn()?;
     let ended = wait::until("the supervisor ends", || {
-        !background::runs(mount.supervisor())
+        !background::is_running(mount.supervisor())
     });
     upgrade.kill()?;
     upgrade.wait()?;
@@ -851,18 +855,18 @@ fn a_mount_ends_by_a_signal_that_reaches_no_serving_process() -> Result<()> {
 }
 
 #[test]
-fn a_mount_is_taken_over_while_the_cluster_is_away() -> Result<()> {
+fn takeover_works_while_cluster_is_down() -> Result<()> {
     let builder = DIED.iter().fold(Cluster::builder(), |builder, words| {
         builder.expect_log(words)
     });
     let mut cluster = builder.faults().start()?;
-    let mount = Background::start(&cluster, "m", "timeout=8s")?;
+    let mount = DaemonMount::start(&cluster, "m", "timeout=8s")?;
     files::write(&mount.join("f"), b"content")?;
     let mut open = File::open(mount.join("f"))?;
     cluster.kill("meta-1")?;
     let before = mount.kill_server()?;
     mount.until_served_by_another(before)?;
-    // What `df` asks for is known, although nobody has asked before.
+    // The statfs result is available although it was never requested before.
     ensure!(fs::metadata(mount.path())?.is_dir());
     ensure!(rustix::fs::statvfs(mount.path())?.f_blocks > 0);
     ensure!(
@@ -882,10 +886,10 @@ fn a_mount_is_taken_over_while_the_cluster_is_away() -> Result<()> {
 #[test]
 fn a_mount_between_two_processes_is_not_reported_as_dead() -> Result<()> {
     let cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGSTOP)?;
     let before = mount.kill_server()?;
-    ensure!(mount.report().is_err(), "nobody can start another process");
+    ensure!(mount.report().is_err(), "the supervisor cannot start another process");
     let now = thread::scope(|scope| {
         let status = scope.spawn(|| {
             wait::until_some("another process serves the mount", || {
@@ -906,18 +910,18 @@ fn a_mount_between_two_processes_is_not_reported_as_dead() -> Result<()> {
 #[test]
 fn the_supervisor_is_not_needed_while_the_mount_is_served() -> Result<()> {
     let cluster = cluster()?;
-    let mount = Background::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "")?;
     process::send(mount.supervisor(), libc::SIGKILL)?;
-    wait::until("it is gone", || !background::runs(mount.supervisor()))?;
+    wait::until("it is gone", || !background::is_running(mount.supervisor()))?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;
     // If the serving process is asked to end, the mount ends.
-    let second = Background::start(&cluster, "n", "")?;
+    let second = DaemonMount::start(&cluster, "n", "")?;
     let server = second.server()?;
     process::send(second.supervisor(), libc::SIGTERM)?;
     wait::until("both processes end", || {
-        !background::runs(server) && !background::runs(second.supervisor())
+        !background::is_running(server) && !background::is_running(second.supervisor())
     })?;
     ensure!(!dfs_tests::mount::is_mounted(second.path()));
     cluster.finish([])
@@ -935,13 +939,13 @@ fn cluster_that_dies() -> Result<Cluster> {
 }
 
 #[test]
-fn a_process_dies_between_the_record_of_a_file_and_its_opening() -> Result<()> {
+fn crash_between_checkpoint_and_open() -> Result<()> {
     let mut cluster = cluster_that_dies()?;
     let other = cluster.mount()?;
     files::write(&other.join("f"), &noise(1, 100_000))?;
     for round in 0..2 {
         let mount =
-            Background::start_to_die(&cluster, &format!("m{round}"), "", "handle-recorded")?;
+            DaemonMount::start_with_crash_point(&cluster, &format!("m{round}"), "", "handle-recorded")?;
         let before = mount.server()?;
         match round {
             0 => ensure!(
@@ -963,9 +967,9 @@ fn a_process_dies_between_the_record_of_a_file_and_its_opening() -> Result<()> {
 }
 
 #[test]
-fn a_process_dies_between_a_publication_and_its_record() -> Result<()> {
+fn crash_between_commit_and_checkpoint() -> Result<()> {
     let cluster = cluster_that_dies()?;
-    let mount = Background::start_to_die(&cluster, "m", "", "publish-answered")?;
+    let mount = DaemonMount::start_with_crash_point(&cluster, "m", "", "commit-acknowledged")?;
     let before = mount.server()?;
     let content = noise(1, 5_000_000);
     let mut file = File::create(mount.join("f"))?;
@@ -975,17 +979,17 @@ fn a_process_dies_between_a_publication_and_its_record() -> Result<()> {
         "an error too many, not one too few"
     );
     mount.until_served_by_another(before)?;
-    ensure!(fs::read(mount.join("f"))? == content, "it is whole");
+    ensure!(fs::read(mount.join("f"))? == content, "the file is complete");
     mount.unmount()?;
     cluster.finish([])
 }
 
 #[test]
-fn a_process_dies_between_the_grant_of_a_lock_and_its_record() -> Result<()> {
+fn crash_between_lock_grant_and_checkpoint() -> Result<()> {
     let mut cluster = cluster_that_dies()?;
     let other = cluster.mount()?;
     files::write(&other.join("f"), b"x")?;
-    let mount = Background::start_to_die(&cluster, "m", "", "lock-granted")?;
+    let mount = DaemonMount::start_with_crash_point(&cluster, "m", "", "lock-granted")?;
     let before = mount.server()?;
     let held = File::open(mount.join("f"))?;
     let wanted = File::open(other.join("f"))?;

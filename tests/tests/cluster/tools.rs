@@ -67,7 +67,7 @@ fn git_commits_clones_collects_and_checks() -> Result<()> {
     let Some((cluster, mount)) = start(&["git"])? else {
         return Ok(());
     };
-    let said = bash(
+    let output_text = bash(
         &mount,
         r#"
         export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_SYSTEM=/dev/null GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a@b
@@ -86,16 +86,16 @@ fn git_commits_clones_collects_and_checks() -> Result<()> {
         git -C ../three log --format=%s -1 && git worktree add -q ../four && diff -r --exclude=.git . ../four && echo same
         "#,
     )?;
-    ensure!(said.contains("new\nsame"), "{said}");
+    ensure!(output_text.contains("new\nsame"), "{output_text}");
     cluster.finish([mount])
 }
 
 #[test]
-fn a_project_is_built_once_and_then_what_changed() -> Result<()> {
+fn make_rebuilds_only_changed_files() -> Result<()> {
     let Some((cluster, mount)) = start(&["gcc", "make", "ar"])? else {
         return Ok(());
     };
-    let said = bash(
+    let output_text = bash(
         &mount,
         r#"
         cd "$1" && mkdir project && cd project
@@ -112,17 +112,17 @@ fn a_project_is_built_once_and_then_what_changed() -> Result<()> {
         gcc -g -O2 -flto -o lto main.c f*.c && ./lto && strip lto && ./lto
         "#,
     )?;
-    ensure!(said == "13\nnothing to do\n30\n30\n30\n", "{said}");
+    ensure!(output_text == "13\nnothing to do\n30\n30\n30\n", "{output_text}");
     cluster.finish([mount])
 }
 
 #[test]
-fn databases_hold_in_every_journal_mode() -> Result<()> {
+fn sqlite_works_in_every_journal_mode() -> Result<()> {
     let Some((cluster, mut mount)) = start(&["sqlite3"])? else {
         return Ok(());
     };
     for mode in ["delete", "truncate", "persist", "wal"] {
-        let said = bash(
+        let output_text = bash(
             &mount,
             &format!(
                 r#"
@@ -143,14 +143,14 @@ fn databases_hold_in_every_journal_mode() -> Result<()> {
             ),
         )
         .context(mode)?;
-        ensure!(said == format!("{mode}\nok\n1\n2\n"), "{mode}: {said}");
+        ensure!(output_text == format!("{mode}\nok\n1\n2\n"), "{mode}: {output_text}");
     }
     mount.remount()?;
-    let said = bash(
+    let output_text = bash(
         &mount,
         "cd \"$1\"; for f in *.db; do sqlite3 $f 'pragma integrity_check'; done",
     )?;
-    ensure!(said == "ok\nok\nok\nok\n", "{said}");
+    ensure!(output_text == "ok\nok\nok\nok\n", "{output_text}");
     cluster.dfsctl_ok(&["fsck", "--verify"])?;
     cluster.finish([mount])
 }
@@ -196,11 +196,11 @@ fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
         .with_context(|| name.clone())?;
         for mount in [&one, &two] {
             let query = "pragma integrity_check; select count(*), count(distinct a), max(a) from t";
-            let said = bash(
+            let output_text = bash(
                 mount,
                 &format!("sqlite3 -cmd '.timeout 60000' \"$1/{name}\" '{query}'"),
             )?;
-            ensure!(said == "ok\n30|30|29\n", "{name}: {said}");
+            ensure!(output_text == "ok\n30|30|29\n", "{name}: {output_text}");
         }
     }
     cluster.finish([one, two])
@@ -211,7 +211,7 @@ fn editors_and_copiers_change_files_in_place() -> Result<()> {
     let Some((cluster, mount)) = start(&["vim", "rsync", "sed", "dd"])? else {
         return Ok(());
     };
-    let said = bash(
+    let output_text = bash(
         &mount,
         r#"
         cd "$1" && seq 1000 > text && cp text text.before
@@ -238,8 +238,8 @@ fn editors_and_copiers_change_files_in_place() -> Result<()> {
         "#,
     )?;
     ensure!(
-        said == "five\nseven\nnine\ntail\n1001\n0\nwhole\n",
-        "{said}"
+        output_text == "five\nseven\nnine\ntail\n1001\n0\nwhole\n",
+        "{output_text}"
     );
     cluster.finish([mount])
 }
@@ -249,7 +249,7 @@ fn python_copies_maps_and_makes_temporary_files() -> Result<()> {
     let Some((cluster, mount)) = start(&["python3"])? else {
         return Ok(());
     };
-    let said = bash(
+    let output_text = bash(
         &mount,
         r#"
         cd "$1" && python3 - <<'P'
@@ -278,6 +278,6 @@ print(shutil.disk_usage(".").total > 0, os.path.getsize("moved/f"))
 P
         "#,
     )?;
-    ensure!(said == "True 5242880\n", "{said}");
+    ensure!(output_text == "True 5242880\n", "{output_text}");
     cluster.finish([mount])
 }

@@ -37,9 +37,9 @@ fn listed(cluster: &Cluster, args: &[&str]) -> Result<Vec<(String, String)>> {
 
 fn held(cluster: &Cluster, what: &str) -> Result<u64> {
     let status = cluster.status()?;
-    status["space_held"][what]["bytes"]
+    status["reclaimable"][what]["bytes"]
         .as_u64()
-        .with_context(|| format!("{}", status["space_held"]))
+        .with_context(|| format!("{}", status["reclaimable"]))
 }
 
 /// Waits for an event of this kind and returns the newest.
@@ -78,18 +78,18 @@ fn removed_and_replaced_files_come_back() -> Result<()> {
     cluster.kill("meta-1")?;
     cluster.start("meta-1")?;
     cluster.wait_alive(3)?;
-    let told: Value =
+    let response: Value =
         serde_json::from_str(&trash(&cluster, 0, &["restore", "/d/f", "--json"])?.stdout)?;
     ensure!(
-        told["restored"][0]["path"] == "/d/f" && told["left"] == json!([]),
-        "{told}"
+        response["restored"][0]["path"] == "/d/f" && response["skipped"] == json!([]),
+        "{response}"
     );
     ensure!(fs::read(mount.join("d/f"))? == second);
     ensure!(fs::metadata(mount.join("d/f"))?.permissions().mode() & 0o7777 == 0o640);
 
     // Nothing is overwritten, and the error says what to do.
-    let refused = trash(&cluster, 4, &["restore", "/d/f"])?;
-    ensure!(refused.stderr.contains("--to"), "{refused:?}");
+    let rejected = trash(&cluster, 4, &["restore", "/d/f"])?;
+    ensure!(rejected.stderr.contains("--to"), "{rejected:?}");
     trash(&cluster, 0, &["restore", "/d/f", "--to", "/d/old"])?;
     ensure!(fs::read(mount.join("d/old"))? == first);
     let restored = event(&cluster, "trash-restored")?;
@@ -112,15 +112,15 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     chown(mount.join("a/b/c/3"), Some(user), Some(user))?;
     fs::remove_dir_all(mount.join("a"))?;
     fs::remove_file(mount.join("a-other"))?;
-    let refused = trash(&cluster, 3, &["restore", "/a/b/2"])?;
-    ensure!(refused.stderr.contains("--parents"), "{refused:?}");
-    let refused = trash(&cluster, 3, &["restore", "/a"])?;
-    ensure!(refused.stderr.contains("--recursive"), "{refused:?}");
+    let rejected = trash(&cluster, 3, &["restore", "/a/b/2"])?;
+    ensure!(rejected.stderr.contains("--parents"), "{rejected:?}");
+    let rejected = trash(&cluster, 3, &["restore", "/a"])?;
+    ensure!(rejected.stderr.contains("--recursive"), "{rejected:?}");
     let path = mount.join("a");
     let path = path.to_str().context("a readable path")?;
     for args in [&["restore", path][..], &["restore", "--recursive", path]] {
-        let refused = trash(&cluster, 3, args)?;
-        ensure!(refused.stderr.contains("did you mean /a?"), "{refused:?}");
+        let rejected = trash(&cluster, 3, args)?;
+        ensure!(rejected.stderr.contains("did you mean /a?"), "{rejected:?}");
     }
     trash(&cluster, 0, &["restore", "--recursive", "/a"])?;
     for name in ["a/1", "a/b/2", "a/b/c/3"] {
@@ -135,8 +135,8 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
     );
     ensure!(listed(&cluster, &[])? == [("/a-other".to_owned(), "removed".to_owned())]);
 
-    // Many files are restored at a time, so that the last ones do not leave the trash before their turn. The leader puts
-    // what arrives together into one entry of its log.
+    // Many files are restored concurrently, so that the last ones do not expire before their turn.
+    // The leader batches concurrent requests into one log entry.
     fs::create_dir(mount.join("many"))?;
     (0..300).try_for_each(|n| files::write(&mount.join(format!("many/{n}")), b"x"))?;
     fs::remove_dir_all(mount.join("many"))?;
@@ -156,7 +156,7 @@ fn a_removed_tree_comes_back_with_its_directories() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_restored_does_not_keep_the_rest_away() -> Result<()> {
+fn failed_entry_does_not_block_restore_of_others() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir(mount.join("d"))?;
@@ -177,17 +177,17 @@ fn what_cannot_be_restored_does_not_keep_the_rest_away() -> Result<()> {
 }
 
 #[test]
-fn who_restores_a_file_that_is_still_written_learns_when_it_comes() -> Result<()> {
+fn restoring_a_file_still_being_written_reports_when_it_is_available() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let mut file = fs::File::create(mount.join("f"))?;
     file.write_all(b"text")?;
     file.sync_all()?;
     fs::remove_file(mount.join("f"))?;
-    let refused = trash(&cluster, 3, &["restore", "/f"])?;
+    let rejected = trash(&cluster, 3, &["restore", "/f"])?;
     ensure!(
-        refused.stderr.contains("when the program closes it"),
-        "{refused:?}"
+        rejected.stderr.contains("when it is closed"),
+        "{rejected:?}"
     );
     files::close(file)?;
     let restore = || {
@@ -238,15 +238,15 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
         files::write(&mount.join(name), &files::noise(1, CHUNK))?;
         fs::remove_file(mount.join(name))?;
     }
-    let refused = trash(&cluster, 2, &["empty", "/x"])?;
-    ensure!(refused.stderr.contains("1 version"), "{refused:?}");
+    let rejected = trash(&cluster, 2, &["empty", "/x"])?;
+    ensure!(rejected.stderr.contains("1 version"), "{rejected:?}");
     let unset = trash(&cluster, 2, &["empty", "", "--yes"])?;
     ensure!(unset.stderr.contains("the path is empty"), "{unset:?}");
-    let told: Value =
+    let response: Value =
         serde_json::from_str(&trash(&cluster, 0, &["empty", "/x", "--yes", "--json"])?.stdout)?;
-    ensure!(told == json!({ "versions": 1, "bytes": CHUNK }), "{told}");
+    ensure!(response == json!({ "versions": 1, "bytes": CHUNK }), "{response}");
     ensure!(listed(&cluster, &[])?.len() == 2);
-    trash(&cluster, 0, &["empty", "--older", "1h", "--yes"])?;
+    trash(&cluster, 0, &["empty", "--older-than", "1h", "--yes"])?;
     ensure!(listed(&cluster, &[])?.len() == 2, "nothing is that old");
     let emptied = event(&cluster, "trash-emptied")?;
     ensure!(
@@ -275,7 +275,7 @@ fn the_trash_is_emptied_on_demand_and_by_its_retention() -> Result<()> {
 }
 
 #[test]
-fn a_full_cluster_gives_up_its_oldest_trash_instead_of_refusing_writes() -> Result<()> {
+fn full_cluster_evicts_oldest_trash() -> Result<()> {
     let mut cluster = Cluster::builder()
         .storage_flag("--capacity", "64MiB")
         .storage_flag("--reserve", "0")

@@ -30,11 +30,11 @@ fn a_file_appears_when_it_is_closed() -> Result<()> {
     );
     ensure!(
         fs::metadata(reader.join("f")).is_err(),
-        "others do not see what is not published"
+        "other mounts do not see uncommitted files"
     );
     ensure!(files::names(reader.path())?.is_empty());
     files::close(file)?;
-    wait::within("published file is visible", wait::SEEN_WITHIN, || {
+    wait::within("the committed file is visible", wait::SEEN_WITHIN, || {
         fs::metadata(reader.join("f")).is_ok()
     })?;
     ensure!(fs::read(reader.join("f"))? == files::noise(1, 2 * CHUNK));
@@ -63,7 +63,7 @@ fn a_replaced_name_is_never_missing() -> Result<()> {
 }
 
 #[test]
-fn a_directory_with_an_unpublished_file_is_not_removed() -> Result<()> {
+fn directory_with_uncommitted_file_is_not_removed() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let writer = cluster.mount()?;
     let other = cluster.mount()?;
@@ -138,7 +138,7 @@ fn changes_of_the_tree_are_seen() -> Result<()> {
 }
 
 #[test]
-fn what_was_closed_is_read_by_the_next_open() -> Result<()> {
+fn close_to_open_consistency_for_readers() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -162,7 +162,7 @@ fn what_was_closed_is_read_by_the_next_open() -> Result<()> {
 }
 
 #[test]
-fn who_opens_for_writing_goes_on_from_what_was_closed_elsewhere() -> Result<()> {
+fn close_to_open_consistency_for_writers() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let here = cluster.mount()?;
     let there = cluster.mount()?;
@@ -210,7 +210,7 @@ fn who_opens_for_writing_goes_on_from_what_was_closed_elsewhere() -> Result<()> 
 }
 
 #[test]
-fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
+fn overwrite_after_stale_read_fails() -> Result<()> {
     let mut cluster = Cluster::builder()
         .expect_log("another mount has published the file")
         .start()?;
@@ -250,7 +250,7 @@ fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
         ensure!(files::errno(file.write_all_at(b"x", 0)) == libc::ESTALE);
         ensure!(
             files::errno(file.sync_all()) == libc::ESTALE,
-            "the next sync tells it too"
+            "the next sync reports it too"
         );
         ensure!(read(&file)? == "A\nb\nc\n");
         file.write_all_at(b"A", 0)?;
@@ -261,7 +261,7 @@ fn who_has_read_one_version_does_not_write_into_another() -> Result<()> {
 }
 
 #[test]
-fn what_is_written_to_a_file_that_was_renamed_elsewhere_is_published() -> Result<()> {
+fn writes_commit_after_remote_rename() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let here = cluster.mount()?;
     let there = cluster.mount()?;
@@ -312,19 +312,19 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
         lines.push_str(&more);
         tails.iter().try_for_each(|(_, out)| {
             let length = lines.len() as u64;
-            wait::until("tail tells it", || {
+            wait::until("tail prints it", || {
                 fs::metadata(out).is_ok_and(|meta| meta.len() >= length)
             })?;
-            let told = fs::read(out)?;
-            let first = told
+            let response = fs::read(out)?;
+            let first = response
                 .iter()
                 .zip(lines.as_bytes())
-                .position(|(told, line)| told != line);
+                .position(|(response, line)| response != line);
             ensure!(
-                told == lines.as_bytes(),
+                response == lines.as_bytes(),
                 "round {round}: {} bytes of {length}, wrong from {first:?} on, {:?}",
-                told.len(),
-                first.map(|at| String::from_utf8_lossy(&told[at..told.len().min(at + 40)]))
+                response.len(),
+                first.map(|at| String::from_utf8_lossy(&response[at..response.len().min(at + 40)]))
             );
             Ok(())
         })
@@ -338,7 +338,7 @@ fn tail_follows_what_is_appended_on_any_mount() -> Result<()> {
 }
 
 #[test]
-fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
+fn reads_at_eof_during_appends_are_correct() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -403,7 +403,7 @@ fn who_reads_at_the_end_while_others_append_gets_true_bytes() -> Result<()> {
 }
 
 #[test]
-fn the_last_of_two_writers_wins_whole() -> Result<()> {
+fn last_commit_wins_atomically() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let two = cluster.mount()?;
@@ -417,7 +417,7 @@ fn the_last_of_two_writers_wins_whole() -> Result<()> {
     files::close(second)?;
     files::close(first)?;
     for mount in [&one, &two] {
-        wait::within("the last publisher wins", wait::SEEN_WITHIN, || {
+        wait::within("the last commit wins", wait::SEEN_WITHIN, || {
             fs::read(mount.join("f")).is_ok_and(|seen| seen == a)
         })?;
     }
@@ -432,7 +432,7 @@ fn the_last_of_two_writers_wins_whole() -> Result<()> {
     files::close(first)?;
     let want = [&a[..], b"first"].concat();
     for mount in [&one, &two] {
-        wait::within("the last publisher wins", wait::SEEN_WITHIN, || {
+        wait::within("the last commit wins", wait::SEEN_WITHIN, || {
             fs::read(mount.join("f")).is_ok_and(|seen| seen == want)
         })?;
     }
@@ -440,7 +440,7 @@ fn the_last_of_two_writers_wins_whole() -> Result<()> {
 }
 
 #[test]
-fn an_empty_new_file_does_not_replace_what_another_mount_has_published() -> Result<()> {
+fn empty_new_file_does_not_replace_remote_commit() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -469,7 +469,7 @@ fn an_empty_new_file_does_not_replace_what_another_mount_has_published() -> Resu
 }
 
 #[test]
-fn what_is_moved_to_a_name_stays_when_a_file_begun_there_before_is_closed() -> Result<()> {
+fn rename_target_survives_close_of_earlier_create() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -517,7 +517,7 @@ fn a_crashed_mount_leaves_nothing_half_visible() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_is_open_and_synced_is_written_on_when_the_mount_was_away_for_long() -> Result<()> {
+fn synced_open_file_stays_writable_after_session_expiry() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--session-lease", "2s")
         .faults()
@@ -533,13 +533,13 @@ fn a_file_that_is_open_and_synced_is_written_on_when_the_mount_was_away_for_long
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
     let mut writer = writer.spawn()?;
-    let mut said = String::new();
-    BufReader::new(writer.stdout.take().context("a pipe")?).read_line(&mut said)?;
-    ensure!(said == "synced\n", "{said}");
+    let mut output_text = String::new();
+    BufReader::new(writer.stdout.take().context("a pipe")?).read_line(&mut output_text)?;
+    ensure!(output_text == "synced\n", "{output_text}");
     let sessions = |n: u64| cluster.status().is_ok_and(|status| status["sessions"] == n);
     mount.process().signal(libc::SIGSTOP)?;
     wait::until("its session ends", || sessions(0))?;
-    // The program writes before the mount has heard of that.
+    // The process writes before the mount has learned that its session expired.
     mount.process().signal(libc::SIGCONT)?;
     writeln!(writer.stdin.take().context("a pipe")?, "go")?;
     ensure!(writer.wait()?.success());
@@ -548,7 +548,7 @@ fn a_file_that_is_open_and_synced_is_written_on_when_the_mount_was_away_for_long
 }
 
 #[test]
-fn who_works_in_a_directory_that_another_mount_made_has_a_path_to_it() -> Result<()> {
+fn getcwd_works_in_remotely_created_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let maker = cluster.mount()?;
     let worker = cluster.mount()?;
@@ -559,16 +559,17 @@ fn who_works_in_a_directory_that_another_mount_made_has_a_path_to_it() -> Result
         wait::within("the directory is visible", wait::SEEN_WITHIN, || {
             fs::metadata(&dir).is_ok()
         })?;
-        // Changes by other mounts are announced a moment later. Then a name that is already in use is looked up again.
+        // The change notification arrives a moment later. Then a name that is already in use is
+        // looked up again.
         let script = "for _ in $(seq 20); do /bin/pwd || exit 1; sleep 0.05; done";
-        let told = Command::new("sh")
+        let response = Command::new("sh")
             .args(["-c", script])
             .current_dir(&dir)
             .output()?;
         ensure!(
-            told.status.success(),
+            response.status.success(),
             "{}",
-            String::from_utf8_lossy(&told.stderr)
+            String::from_utf8_lossy(&response.stderr)
         );
     }
     cluster.finish([maker, worker])

@@ -119,7 +119,7 @@ fn sha256_of_the_content() -> Result<()> {
 }
 
 #[test]
-fn where_the_replicas_are() -> Result<()> {
+fn replica_locations_attribute() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let path = mount.join("f");

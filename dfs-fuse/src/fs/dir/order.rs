@@ -1,7 +1,8 @@
-//! The names of listings in order. They tell where a listing continues, even after entries that were removed since.
+//! Maps directory offsets to names, so that a listing can resume even after entries were removed.
 //!
-//! The kernel shows a cached listing without asking, and may drop it at any time. Then it asks for the entries after an
-//! offset that this mount has never seen in use. So the names are kept for as long as the kernel may have the listing.
+//! The kernel serves a cached listing without a request and may evict it at any time. It then
+//! requests entries from an offset that the handle never saw, so the index is kept for as long as
+//! the kernel may cache the listing.
 
 use std::{num::NonZeroUsize, sync::Arc};
 
@@ -11,28 +12,28 @@ use lru::LruCache;
 
 use crate::fs::coherence::Mark;
 
-/// Most bytes of names that are remembered of one listing: those of a million short names. Above it, the older ones are
-/// forgotten, and the next program that lists the directory fetches it again.
+/// Maximum size of one index, bytes: about a million short names. Beyond it the older names are
+/// evicted, and the next opendir refetches the listing.
 const ORDER_BYTES_MAX: usize = 16 << 20;
-/// Most bytes of names of all listings that the kernel may have cached.
+/// Maximum total size of the indexes of cached listings, bytes.
 const LISTED_BYTES_MAX: usize = 32 << 20;
-/// Directories whose listings the kernel may cache. If one is forgotten, its next listing is fetched again.
+/// Number of directories whose listings the kernel may cache. An evicted one is refetched.
 const LISTED_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
-/// The names of one listing in order.
+/// The names of one listing, in order.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Order {
-    /// Index of the first entry that has a name here.
+    /// Position of the first indexed entry.
     first: u64,
-    /// Index after the last one.
+    /// Position after the last indexed entry.
     end: u64,
-    /// The name before entry `first` (empty if that is the first of all), and those of all entries from there on,
-    /// separated by zero bytes.
+    /// The name before entry `first` (empty at the start of the directory), then all indexed names,
+    /// separated by NUL bytes.
     text: Vec<u8>,
 }
 
 impl Order {
-    /// Restores what [`Self::first`] and [`Self::text`] returned.
+    /// Rebuilds an index from [`Self::first`] and [`Self::text`].
     pub(crate) fn of(first: u64, text: Vec<u8>) -> Self {
         let end = first + text.iter().filter(|byte| **byte == 0).count() as u64;
         Self { first, end, text }
@@ -42,7 +43,7 @@ impl Order {
         self.first
     }
 
-    /// Index after the last entry that has a name here.
+    /// Position after the last indexed entry.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
@@ -51,11 +52,11 @@ impl Order {
         &self.text
     }
 
-    /// The name before entry `index`, after which the cluster continues; `None` if it is not known.
+    /// The name before entry `index`, after which the listing resumes; `None` if unknown.
     pub(super) fn before(&self, index: u64) -> Option<&[u8]> {
         let nth = usize::try_from(index.checked_sub(self.first)?).ok()?;
         let mut names = self.names();
-        // The end, where most listings continue, is found without a search.
+        // Most listings resume at the end, which needs no search.
         if index == self.end {
             names.next_back()
         } else {
@@ -63,7 +64,7 @@ impl Order {
         }
     }
 
-    /// Replaces everything from entry `index` on, which follows the name `after`, by `entries`.
+    /// Replaces everything from entry `index`, which follows the name `after`, with `entries`.
     pub(super) fn go_on(&mut self, index: u64, after: &[u8], entries: &[DirEntry]) {
         if self.text.len() > ORDER_BYTES_MAX || index < self.first {
             *self = Self {
@@ -95,10 +96,11 @@ impl Order {
     }
 }
 
-/// Directories whose listings the kernel may have cached, with the changes that were known at that time.
+/// Directories whose listings the kernel may have cached, each with its change sequence number and
+/// name index.
 pub(crate) struct Listed {
     listings: LruCache<InodeId, (Mark, Arc<Order>)>,
-    /// Bytes of all names.
+    /// Total size of the indexes, bytes.
     bytes: usize,
 }
 
@@ -126,8 +128,8 @@ impl Listed {
         }
     }
 
-    /// Replaces the names of a listing by those that the kernel has been told since. Without the first ones the listing
-    /// must be fetched again.
+    /// Replaces the index of a cached listing. If the index lacks the first names, the listing is
+    /// evicted instead.
     pub(super) fn set_order(&mut self, dir: InodeId, order: Option<Arc<Order>>) {
         if let Some((since, old)) = self.listings.pop(&dir) {
             self.bytes -= old.text.len();
@@ -236,6 +238,6 @@ mod tests {
         assert!(listed.get(InodeId(1)).is_none() && listed.get(InodeId(2)).is_some());
         listed.set_order(InodeId(2), None);
         assert_eq!(listed.bytes, 3 * long.text.len());
-        assert!(listed.get(InodeId(2)).is_none(), "it must be fetched again");
+        assert!(listed.get(InodeId(2)).is_none(), "the listing was evicted");
     }
 }

@@ -1,4 +1,4 @@
-//! Files to which programs append without closing or syncing them: when they are published all the same.
+//! Decides when a file that is appended to without close or fsync is due for a background commit.
 
 use std::time::Duration;
 

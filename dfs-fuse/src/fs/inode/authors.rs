@@ -1,5 +1,5 @@
-//! Who has made the unpublished changes of a file. What a killed program has left may be half done, so it is not
-//! published unless somebody else has changed the file too.
+//! Tracks which handles own a file's dirty data. With `killed=discard`, data left by a killed
+//! process is not committed unless another process has also modified the file.
 
 use std::collections::HashSet;
 

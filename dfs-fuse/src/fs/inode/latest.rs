@@ -1,7 +1,8 @@
-//! The version that was opened last for reading.
+//! The most recently opened version of a file.
 //!
-//! Later readers of a version share the chunk list of the first one, which takes 21 MB for a file of 1 TiB. Those that use
-//! the kernel's page cache also share the read-ahead; the others are separate programs that may read anywhere.
+//! All readers of a version share its chunk list, which takes 21 MB for a 1 TiB file. Readers that
+//! use the page cache also share the read-ahead; the others have their own, because they may read
+//! anywhere.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Memory mappings of a file, as far as the kernel lets the mount know of them.
+//! What the mount can infer about the memory mappings of a file.
 
 #[derive(Default)]
 pub(super) struct Mapping {

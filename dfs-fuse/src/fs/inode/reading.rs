@@ -1,8 +1,9 @@
-//! What handles that may write have read.
+//! Detects read-modify-write conflicts between mounts.
 //!
-//! What a program writes in place usually follows from what it has read: a record, a page of a database. If another
-//! mount has published the file in between, such a write would make a mixture that nobody wrote. So it is refused until
-//! the program has opened, locked or synced the file again. Appending to the file is always possible.
+//! An in-place write usually depends on earlier reads, as with a record or a database page. If
+//! another mount committed the file in between, the write would mix two versions. It therefore
+//! fails with ESTALE until the application reopens, locks or syncs the file. Appends never
+//! conflict.
 
 use super::{Changing, OpenInode, reader_version};
 use crate::fs::{
@@ -14,7 +15,8 @@ use crate::fs::{
 fn outdated() -> Error {
     Error::refused(
         libc::ESTALE,
-        "another mount has published the file since this program read it: open, lock or sync it, and read it again",
+        "another mount committed the file since this process read it: reopen, lock or sync \
+         it, and read it again",
     )
 }
 
@@ -145,7 +147,8 @@ impl<B: Backend> OpenInode<B> {
         }
         Err(Error::refused(
             libc::ESTALE,
-            "another mount has published the file since this program lost a lock on it: unlock it, and read it again",
+            "another mount committed the file after this process lost its lock: unlock it, \
+             and read it again",
         ))
     }
 

@@ -1,4 +1,4 @@
-//! The writer that all write handles of an inode share: how it is created, replaced and removed.
+//! Creates, replaces and removes the writer shared by all write handles of an inode.
 
 use std::{sync::Arc, time::Instant};
 

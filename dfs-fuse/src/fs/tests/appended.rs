@@ -1,4 +1,4 @@
-//! Tests of logs and other files to which programs append without ever closing them.
+//! Tests of files, such as logs, that are appended to and never closed.
 
 use super::*;
 
@@ -182,7 +182,7 @@ async fn appending_goes_on_if_it_cannot_be_published_meanwhile() {
     mount.append(log, "one ").await;
     for code in [
         ErrorCode::Unavailable,
-        ErrorCode::Stale,
+        ErrorCode::VersionConflict,
         ErrorCode::AlreadyExists,
     ] {
         mount.cluster.fail_publish(Some(code));

@@ -1,4 +1,4 @@
-//! Attributes of a directory that answers to changes have told.
+//! Tests of the directory attributes cached from mutation responses.
 
 use super::*;
 use crate::fs::coherence::tests::FakeKernel;

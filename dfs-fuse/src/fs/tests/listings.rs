@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use dfs_common::ledger::Ledger;
+use dfs_common::record_file::RecordFile;
 
 use super::{dir::Listing, *};
 
@@ -238,7 +238,7 @@ async fn what_the_kernel_has_shown_by_itself_is_not_counted_again() {
 /// Reads half of a directory and removes what was read. Returns the mount as served by the next process, the open
 /// directory, and the offsets of the next entry and of the end.
 async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
-    let ledger = Ledger::new().expect("memory");
+    let ledger = RecordFile::new().expect("memory");
     let mut mount = Mount::new();
     let options = mount.fs.options;
     let serve = |ledger| {
@@ -263,7 +263,7 @@ async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
             .expect("unlink");
     }
     let recorded = mount.fs.record_listings().await.expect("memory");
-    let (ledger, found) = Ledger::open(after).expect("whole");
+    let (ledger, found) = RecordFile::open(after).expect("whole");
     ledger.take_over();
     let next_process = Fs::new(
         mount.cluster.clone(),

@@ -1,7 +1,7 @@
 //! Tests of locks and their owners.
 
 use dfs_client::LockRequest;
-use dfs_common::lock::{Class, Kind};
+use dfs_common::lock::{LockClass, LockMode};
 
 use super::{changers::Process, *};
 
@@ -9,9 +9,9 @@ const PROCESS: u64 = 77;
 
 async fn lock_through(mount: &Mount, handle: u64, ino: InodeId) -> Result<(), Error> {
     let request = LockRequest {
-        class: Class::Record,
+        class: LockClass::Record,
         owner: PROCESS,
-        kind: Kind::Shared,
+        kind: LockMode::Shared,
         start: 0,
         end: 9,
         pid: 1,

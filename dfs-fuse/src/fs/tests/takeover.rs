@@ -1,11 +1,11 @@
-//! Tests of what the next process knows after this one has died.
+//! Tests of the state that a new server restores after a crash.
 
 use std::fs::File;
 
 use dfs_client::LockRequest;
 use dfs_common::{
-    ledger::Ledger,
-    lock::{Class, Kind},
+    record_file::RecordFile,
+    lock::{LockClass, LockMode},
 };
 
 use super::*;
@@ -13,12 +13,12 @@ use super::*;
 /// A mount whose process records what the next one needs.
 struct Recorded {
     mount: Mount,
-    ledger: Arc<Ledger>,
+    ledger: Arc<RecordFile>,
 }
 
 impl Recorded {
     fn new() -> Self {
-        let ledger = Ledger::new().expect("memory");
+        let ledger = RecordFile::new().expect("memory");
         let mut mount = Mount::new();
         mount.fs = Fs::new(
             mount.cluster.clone(),
@@ -36,7 +36,7 @@ impl Recorded {
                 .try_clone_to_owned()
                 .expect("a descriptor"),
         );
-        let (ledger, found) = Ledger::open(file).expect("whole");
+        let (ledger, found) = RecordFile::open(file).expect("whole");
         ledger.take_over();
         let log = HandoverLog::new(Some(Arc::clone(&ledger)));
         let next = Fs::new(self.mount.cluster.clone(), self.mount.fs.options, log);
@@ -151,9 +151,9 @@ async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_u
     }
     recorded.die();
     let request = LockRequest {
-        class: Class::Whole,
+        class: LockClass::Flock,
         owner: 1,
-        kind: Kind::Exclusive,
+        kind: LockMode::Exclusive,
         start: 0,
         end: 9,
         pid: 0,
@@ -244,9 +244,9 @@ async fn who_locks_a_file_reads_the_latest_version_through_all_its_handles() {
     other.replace(ino, "new").await;
     recorded.die();
     let request = LockRequest {
-        class: Class::Whole,
+        class: LockClass::Flock,
         owner: 1,
-        kind: Kind::Exclusive,
+        kind: LockMode::Exclusive,
         start: 0,
         end: 9,
         pid: 0,
@@ -295,9 +295,9 @@ async fn who_has_locked_or_synced_a_file_reads_the_latest_version_also_in_the_ne
             .expect("unlink");
         other.replace(ino, "new").await;
         let request = LockRequest {
-            class: Class::Whole,
+            class: LockClass::Flock,
             owner: 1,
-            kind: Kind::Exclusive,
+            kind: LockMode::Exclusive,
             start: 0,
             end: 9,
             pid: 0,

@@ -1,16 +1,16 @@
-//! Tests of programs that write a file in place while other mounts publish it too.
+//! Tests of in-place writes that race with commits from other mounts.
 
 use std::sync::atomic::Ordering;
 
 use dfs_client::LockRequest;
-use dfs_common::lock::{Class, Kind};
+use dfs_common::lock::{LockClass, LockMode};
 
 use super::{super::ranges::Allocate, changers::Process, *};
 
 const LOCK: LockRequest = LockRequest {
-    class: Class::Whole,
+    class: LockClass::Flock,
     owner: 1,
-    kind: Kind::Exclusive,
+    kind: LockMode::Exclusive,
     start: 0,
     end: 9,
     pid: 0,
@@ -307,7 +307,7 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
         );
         mount.write(handle, 0, text).await;
     };
-    for class in [Class::Whole, Class::Record] {
+    for class in [LockClass::Flock, LockClass::Record] {
         let killed = mount.open(ino, libc::O_RDWR).await.handle;
         lock(killed, class, 7).await;
         write(killed, 7, "?").await;
@@ -320,8 +320,8 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
             .set_killed(Some(killed));
         // Record locks end when the process closes the file, the others when the handle is released.
         match class {
-            Class::Record => mount.fs.unlock_records(ino, 7).await,
-            Class::Whole => mount.fs.unlock_handle(killed).await,
+            LockClass::Record => mount.fs.unlock_records(ino, 7).await,
+            LockClass::Flock => mount.fs.unlock_handle(killed).await,
         }
         lock(survivor, class, 8).await;
         assert_eq!(mount.read(survivor).await, "one", "{class:?}");
@@ -332,7 +332,7 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
     // The parent of a killed process has written through the same handle, without a lock. That is kept.
     let shared = mount.open(ino, libc::O_RDWR).await.handle;
     write(shared, 6, "O").await;
-    lock(shared, Class::Record, 7).await;
+    lock(shared, LockClass::Record, 7).await;
     write(shared, 7, "On").await;
     mount
         .fs
@@ -341,7 +341,7 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
         .expect("open")
         .set_killed(Some(shared));
     mount.fs.unlock_records(ino, 7).await;
-    lock(survivor, Class::Record, 8).await;
+    lock(survivor, LockClass::Record, 8).await;
     assert_eq!(mount.read(survivor).await, "One");
     mount.close(shared).await;
     mount.close(survivor).await;
@@ -742,7 +742,7 @@ async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
 async fn only_a_removed_file_can_be_synced_without_being_published() {
     for (refusal, outcome) in [
         (ErrorCode::NotFound, Ok(())),
-        (ErrorCode::Stale, Err(libc::ESTALE)),
+        (ErrorCode::NoWriteLease, Err(libc::ESTALE)),
     ] {
         let mount = Mount::new();
         let (_, handle) = mount.create("f").await;

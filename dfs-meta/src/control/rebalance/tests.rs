@@ -21,8 +21,8 @@ fn candidate(id: u32, rack: &str) -> Candidate {
     }
 }
 
-fn fill(id: u32, chunks: u64, capacity: u64) -> Fill {
-    Fill {
+fn fill(id: u32, chunks: u64, capacity: u64) -> NodeUsage {
+    NodeUsage {
         node: NodeId(id),
         bytes: chunks * u64::from(LENGTH),
         capacity_bytes: capacity * u64::from(LENGTH),
@@ -34,8 +34,8 @@ fn ids(ids: &[u32]) -> Vec<NodeId> {
 }
 
 #[test]
-fn the_fullest_gives_to_the_emptiest() {
-    let fills = Fills::new(
+fn fullest_node_is_source_and_emptiest_is_target() {
+    let fills = ClusterUsage::new(
         vec![
             fill(1, 90, 1000),
             fill(2, 100, 1000),
@@ -44,79 +44,79 @@ fn the_fullest_gives_to_the_emptiest() {
         ],
         LENGTH,
     );
-    assert!(!fills.are_even());
-    assert_eq!(fills.givers(), ids(&[2, 1, 3]));
-    assert_eq!(fills.takers(NodeId(2), LENGTH), ids(&[4]));
-    let even = Fills::new(
+    assert!(!fills.all_balanced());
+    assert_eq!(fills.sources(), ids(&[2, 1, 3]));
+    assert_eq!(fills.targets(NodeId(2), LENGTH), ids(&[4]));
+    let even = ClusterUsage::new(
         vec![fill(1, 100, 1000), fill(2, 109, 1000), fill(3, 91, 1000)],
         LENGTH,
     );
     assert!(
-        even.are_even() && even.takers(NodeId(2), LENGTH).is_empty(),
-        "within a tenth nothing moves"
+        even.all_balanced() && even.targets(NodeId(2), LENGTH).is_empty(),
+        "nothing moves within the tolerance"
     );
 }
 
 #[test]
-fn fill_is_relative_to_capacity() {
-    let fills = Fills::new(
+fn utilization_is_relative_to_capacity() {
+    let fills = ClusterUsage::new(
         vec![fill(1, 100, 1000), fill(2, 200, 2000), fill(3, 50, 500)],
         LENGTH,
     );
-    assert!(fills.are_even());
-    let fills = Fills::new(vec![fill(1, 100, 1000), fill(2, 100, 2000)], LENGTH);
+    assert!(fills.all_balanced());
+    let fills = ClusterUsage::new(vec![fill(1, 100, 1000), fill(2, 100, 2000)], LENGTH);
     assert_eq!(
-        (fills.givers(), fills.takers(NodeId(1), LENGTH)),
+        (fills.sources(), fills.targets(NodeId(1), LENGTH)),
         (ids(&[1]), ids(&[2]))
     );
 }
 
 #[test]
-fn one_chunk_more_or_less_is_even() {
-    let fills = Fills::new(
+fn difference_of_one_chunk_is_balanced() {
+    let fills = ClusterUsage::new(
         vec![fill(1, 2, 1000), fill(2, 1, 1000), fill(3, 1, 1000)],
         LENGTH,
     );
-    assert!(fills.are_even());
-    assert!(Fills::new(Vec::new(), LENGTH).are_even());
+    assert!(fills.all_balanced());
+    assert!(ClusterUsage::new(Vec::new(), LENGTH).all_balanced());
 }
 
 #[test]
-fn a_giver_is_exhausted_after_a_whole_search_in_which_nothing_changed() {
-    let giver = NodeId(1);
+fn source_is_exhausted_after_complete_scan_without_changes() {
+    let source = NodeId(1);
     let chunk = ChunkId([7; 32]);
-    let mut rebalancer = Rebalancer::default();
-    assert_eq!(rebalancer.search(giver), None);
-    rebalancer.interrupt_search(giver, Some(chunk));
+    let mut rebalancer = RebalancePlanner::default();
+    assert_eq!(rebalancer.resume_scan(source), None);
+    rebalancer.suspend_scan(source, Some(chunk));
     assert_eq!(
-        rebalancer.search(giver),
+        rebalancer.resume_scan(source),
         Some(chunk),
-        "it goes on in the next round"
+        "the scan resumes in the next round"
     );
     rebalancer.begin(
         chunk,
-        Move {
+        ReplicaMove {
             length: LENGTH,
             from: NodeId(2),
             to: NodeId(3),
         },
     );
-    rebalancer.end_search(giver);
+    rebalancer.end_scan(source);
     assert!(
-        !rebalancer.is_exhausted(giver),
+        !rebalancer.is_exhausted(source),
         "a move of another node may have made room"
     );
-    assert_eq!(rebalancer.search(giver), None);
-    rebalancer.interrupt_search(giver, Some(chunk));
-    rebalancer.end_search(giver);
-    assert!(rebalancer.is_exhausted(giver));
-    rebalancer.settle(|_, _| false, |_, _| false);
-    assert!(!rebalancer.is_exhausted(giver));
+    assert_eq!(rebalancer.resume_scan(source), None);
+    rebalancer.suspend_scan(source, Some(chunk));
+    rebalancer.end_scan(source);
+    assert!(rebalancer.is_exhausted(source));
+    rebalancer.remove_finished(|_, _| false, |_, _| false);
+    assert!(!rebalancer.is_exhausted(source));
 }
 
 #[test]
 fn a_move_keeps_failure_domains_apart() {
-    let fills = Fills::new(
+    let fills = ClusterUsage::new(
         vec![
             fill(1, 9, 100),
             fill(2, 9, 100),
@@ -137,12 +137,12 @@ fn a_move_keeps_failure_domains_apart() {
     assert_eq!(
         to(&nodes, 1),
         Some(NodeId(4)),
-        "node 3 is in the domain of the other copy"
+        "node 3 is in the rack of the other replica"
     );
     assert_eq!(
         to(&nodes, 2),
         Some(NodeId(3)),
-        "in its own domain nothing gets worse"
+        "a move within a rack does not reduce the spread"
     );
     nodes[3].recently_failed = true;
     assert_eq!(to(&nodes, 1), None);
@@ -151,21 +151,21 @@ fn a_move_keeps_failure_domains_apart() {
     assert_eq!(
         to(&nodes, 1),
         None,
-        "nothing moves while a holder is in doubt"
+        "nothing moves while a replica is on a suspect node"
     );
     nodes[1].state = NodeState::Dead;
     assert_eq!(
         to(&nodes, 1),
         Some(NodeId(3)),
-        "a lost copy is near to nothing"
+        "a lost replica occupies no failure domain"
     );
 }
 
 #[test]
-fn moves_under_way_count_as_done() {
-    let mut rebalancer = Rebalancer::default();
+fn moves_in_progress_count_as_complete() {
+    let mut rebalancer = RebalancePlanner::default();
     let chunk = ChunkId([1; 32]);
-    let moved = Move {
+    let moved = ReplicaMove {
         length: LENGTH,
         from: NodeId(1),
         to: NodeId(2),
@@ -174,7 +174,7 @@ fn moves_under_way_count_as_done() {
     rebalancer.begin(chunk, moved);
     assert!(rebalancer.exhausted.is_empty());
     let nodes = || [fill(1, 5, 100), fill(2, 3, 100)].into_iter();
-    let bytes = |fills: Fills| {
+    let bytes = |fills: ClusterUsage| {
         fills
             .nodes()
             .iter()
@@ -182,54 +182,54 @@ fn moves_under_way_count_as_done() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        bytes(rebalancer.fills(nodes(), LENGTH, |node, _| node == NodeId(1))),
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(1))),
         [4, 4],
         "not copied yet"
     );
     assert_eq!(
-        bytes(rebalancer.fills(nodes(), LENGTH, |_, _| true)),
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |_, _| true)),
         [4, 3],
         "copied, not trimmed yet"
     );
     assert_eq!(
-        bytes(rebalancer.fills(nodes(), LENGTH, |node, _| node == NodeId(2))),
+        bytes(rebalancer.projected_usage(nodes(), LENGTH, |node, _| node == NodeId(2))),
         [5, 3],
         "trimmed"
     );
-    assert!(rebalancer.settle(|_, _| true, |_, _| true).is_empty());
-    assert_eq!(rebalancer.settle(|_, _| false, |_, _| true), [moved]);
+    assert!(rebalancer.remove_finished(|_, _| true, |_, _| true).is_empty());
+    assert_eq!(rebalancer.remove_finished(|_, _| false, |_, _| true), [moved]);
     assert_eq!(rebalancer.active(), 0);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Every move makes the cluster more even, the moves come to an end, and then all nodes that can be are within the
+    /// Every move reduces the imbalance, the moves terminate, and all nodes end up within the
     /// tolerance.
     #[test]
-    fn any_cluster_becomes_even_and_then_rests(
+    fn rebalance_converges(
         sizes in proptest::collection::vec((0..400u64, 500..2000u64), 2..8),
     ) {
-        let nodes: Vec<Fill> = (1..).zip(&sizes).map(|(id, (chunks, capacity))| fill(id, *chunks, *capacity)).collect();
+        let nodes: Vec<NodeUsage> = (1..).zip(&sizes).map(|(id, (chunks, capacity))| fill(id, *chunks, *capacity)).collect();
         let total: u64 = nodes.iter().map(|node| node.bytes).sum();
-        let mut fills = Fills::new(nodes, LENGTH);
-        let distance = |fills: &Fills| {
-            let of = |node: &Fill| (fills.excess(node) as f64).powi(2) / node.capacity_bytes as f64;
+        let mut fills = ClusterUsage::new(nodes, LENGTH);
+        let distance = |fills: &ClusterUsage| {
+            let of = |node: &NodeUsage| (fills.excess(node) as f64).powi(2) / node.capacity_bytes as f64;
             fills.nodes().iter().map(of).sum::<f64>()
         };
         let mut moves = 0;
         loop {
-            let found = fills.givers().into_iter().find_map(|from| {
-                Some(Move { length: LENGTH, from, to: *fills.takers(from, LENGTH).first()? })
+            let found = fills.sources().into_iter().find_map(|from| {
+                Some(ReplicaMove { length: LENGTH, from, to: *fills.targets(from, LENGTH).first()? })
             });
             let Some(moved) = found else { break };
             let before = distance(&fills);
-            fills.shift(moved);
+            fills.apply_move(moved);
             prop_assert!(distance(&fills) < before);
             moves += 1;
-            prop_assert!(moves <= 8 * 400, "it goes on and on");
+            prop_assert!(moves <= 8 * 400, "does not terminate");
         }
-        prop_assert!(fills.are_even(), "{fills:?}");
-        prop_assert_eq!(fills.nodes().iter().map(|node| node.bytes).sum::<u64>(), total, "nothing is lost on the way");
+        prop_assert!(fills.all_balanced(), "{fills:?}");
+        prop_assert_eq!(fills.nodes().iter().map(|node| node.bytes).sum::<u64>(), total, "the total is preserved");
     }
 }

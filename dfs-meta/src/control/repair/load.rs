@@ -1,5 +1,4 @@
-//! The repair work of each node. It is updated with every job, so that planning a job does not need to look at all
-//! others.
+//! Per-node repair load, maintained incrementally so that planning a job does not scan all others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,18 +7,18 @@ use std::{
 
 use dfs_common::NodeId;
 
-use super::Job;
+use super::RepairJob;
 
-/// A node that has not taken a copy gets fewer at once for at most this long after the last one.
-const REFUSAL_MAX: Duration = Duration::from_secs(60);
+/// A target's reduced job limit expires this long after its last failure.
+const TARGET_LIMIT_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Amount {
+struct JobTotals {
     jobs: usize,
     bytes: u64,
 }
 
-impl Amount {
+impl JobTotals {
     fn add(&mut self, length: u32) {
         self.jobs += 1;
         self.bytes += u64::from(length);
@@ -31,35 +30,34 @@ impl Amount {
     }
 }
 
-/// The jobs of one node: normal ones first, then urgent ones.
+/// The jobs of one node. The arrays are indexed by priority: normal, then urgent.
 #[derive(Debug, Default)]
-struct Load {
-    sends: [Amount; 2],
-    receives: [Amount; 2],
-    /// While it has copies to receive, or has not taken one lately: when it received the last one, or else when the first
-    /// one was planned.
+struct NodeJobs {
+    sends: [JobTotals; 2],
+    receives: [JobTotals; 2],
+    /// When the node last received a replica or, before that, when its first job was planned. Set
+    /// only while it is a target or has failed recently.
     received: Option<Instant>,
     waiting: BTreeSet<u64>,
-    /// Bytes that the node may have to send. Lower than the general limit after it did not finish jobs within their
-    /// lease.
+    /// Reduced limit on queued bytes as a source, after jobs exceeded their lease.
     window: Option<u64>,
-    /// Jobs that the node may receive at once. Lower than the general limit after it did not take copies: each of them may
-    /// have held up a stream of its source for seconds. With the time of the last one.
-    takes: Option<(usize, Instant)>,
+    /// Reduced limit on jobs as a target, and the time of the last failure. Each failed job may
+    /// have blocked a stream of its source for seconds.
+    target_limit: Option<(usize, Instant)>,
 }
 
 /// The loads of all nodes.
 #[derive(Debug)]
-pub(super) struct Loads {
+pub(super) struct LoadTable {
     jobs_max: usize,
     bytes_max: u64,
-    nodes: BTreeMap<NodeId, Load>,
+    nodes: BTreeMap<NodeId, NodeJobs>,
     /// Number of nodes with jobs to send.
     sources: usize,
 }
 
-impl Loads {
-    /// At most `jobs_max` jobs and `bytes_max` bytes wait at one source, and twice as much is on its way to one target.
+impl LoadTable {
+    /// A source may have `jobs_max` jobs and `bytes_max` bytes queued, and a target twice as much.
     pub(super) fn new(jobs_max: usize, bytes_max: u64) -> Self {
         Self {
             jobs_max,
@@ -69,7 +67,7 @@ impl Loads {
         }
     }
 
-    pub(super) fn add(&mut self, job: &Job) {
+    pub(super) fn add(&mut self, job: &RepairJob) {
         let kind = usize::from(job.urgent);
         let source = self.nodes.entry(job.source).or_default();
         self.sources += usize::from(!source.is_source());
@@ -78,18 +76,18 @@ impl Loads {
             source.waiting.insert(job.id);
         }
         let target = self.nodes.entry(job.target).or_default();
-        // What it did long ago says nothing about this repair.
+        // Failures from long ago are irrelevant to this repair.
         let is_old =
-            |(_, at): (usize, Instant)| job.since.saturating_duration_since(at) > REFUSAL_MAX;
-        if !target.is_target() && target.takes.is_none_or(is_old) {
-            target.takes = None;
+            |(_, at): (usize, Instant)| job.since.saturating_duration_since(at) > TARGET_LIMIT_TTL;
+        if !target.is_target() && target.target_limit.is_none_or(is_old) {
+            target.target_limit = None;
             target.received = None;
         }
         target.receives[kind].add(job.length);
         target.received.get_or_insert(job.since);
     }
 
-    pub(super) fn remove(&mut self, job: &Job) {
+    pub(super) fn remove(&mut self, job: &RepairJob) {
         let kind = usize::from(job.urgent);
         if let Some(source) = self.nodes.get_mut(&job.source) {
             source.sends[kind].remove(job.length);
@@ -100,10 +98,10 @@ impl Loads {
             target.receives[kind].remove(job.length);
             target.received = target
                 .received
-                .filter(|_| target.is_target() || target.takes.is_some());
+                .filter(|_| target.is_target() || target.target_limit.is_some());
         }
         for node in [job.source, job.target] {
-            if self.nodes.get(&node).is_some_and(Load::is_idle) {
+            if self.nodes.get(&node).is_some_and(NodeJobs::is_idle) {
                 self.nodes.remove(&node);
             }
         }
@@ -123,7 +121,7 @@ impl Loads {
     }
 
     pub(super) fn has_jobs(&self, source: NodeId) -> bool {
-        self.nodes.get(&source).is_some_and(Load::is_source)
+        self.nodes.get(&source).is_some_and(NodeJobs::is_source)
     }
 
     /// Bytes that `source` has to send.
@@ -137,7 +135,7 @@ impl Loads {
         let Some(load) = self.nodes.get(&source) else {
             return true;
         };
-        let Amount { jobs, bytes } = load.sends[usize::from(urgent)];
+        let JobTotals { jobs, bytes } = load.sends[usize::from(urgent)];
         jobs < self.jobs_max && bytes < load.window.unwrap_or(self.bytes_max)
     }
 
@@ -145,26 +143,26 @@ impl Loads {
         let Some(load) = self.nodes.get(&target) else {
             return true;
         };
-        let Amount { jobs, bytes } = load.receives[usize::from(urgent)];
-        jobs < load.takes.map_or(self.jobs_max * 2, |(takes, _)| takes)
+        let JobTotals { jobs, bytes } = load.receives[usize::from(urgent)];
+        jobs < load.target_limit.map_or(self.jobs_max * 2, |(takes, _)| takes)
             && bytes < self.bytes_max * 2
     }
 
-    /// `target` has received a copy.
+    /// Records that `target` has received a replica.
     pub(super) fn received(&mut self, target: NodeId, now: Instant) {
         let jobs_max = self.jobs_max * 2;
         let Some(load) = self.nodes.get_mut(&target) else {
             return;
         };
         load.received = load.received.map(|_| now);
-        load.takes = load
-            .takes
+        load.target_limit = load
+            .target_limit
             .map(|(takes, at)| (takes * 2, at))
             .filter(|(takes, _)| *takes < jobs_max);
     }
 
-    /// `target` has not taken a copy.
-    pub(super) fn refused(&mut self, target: NodeId, now: Instant) {
+    /// Halves the job limit of `target` after a failure.
+    pub(super) fn record_target_failure(&mut self, target: NodeId, now: Instant) {
         let load = self.nodes.entry(target).or_default();
         let waiting = load
             .receives
@@ -172,24 +170,24 @@ impl Loads {
             .map(|amount| amount.jobs)
             .max()
             .unwrap_or(0);
-        let takes = load.takes.map_or(waiting, |(takes, _)| takes.min(waiting)) / 2;
-        load.takes = Some((takes.max(1), now));
+        let takes = load.target_limit.map_or(waiting, |(takes, _)| takes.min(waiting)) / 2;
+        load.target_limit = Some((takes.max(1), now));
         load.received.get_or_insert(now);
     }
 
-    /// Since when `target` has waited for the next of its copies; `None` if it has none to receive.
+    /// Returns since when `target` has made no progress; `None` if it has no jobs.
     pub(super) fn receives_since(&self, target: NodeId) -> Option<Instant> {
         self.nodes.get(&target).and_then(|load| load.received)
     }
 
-    /// A job of `length` bytes was not done in time, so the node is overloaded.
+    /// Halves the byte limit of `source` after a job of `length` bytes timed out.
     pub(super) fn shrink(&mut self, source: NodeId, length: u32) {
         let bytes_max = self.bytes_max;
         let load = self.nodes.entry(source).or_default();
         load.window = Some((load.window.unwrap_or(bytes_max) / 2).max(u64::from(length)));
     }
 
-    /// A job was done in time.
+    /// Raises the byte limit of `source` after a job completed in time.
     pub(super) fn grow(&mut self, source: NodeId, length: u32) {
         let Some(load) = self.nodes.get_mut(&source) else {
             return;
@@ -201,7 +199,7 @@ impl Loads {
     }
 }
 
-impl Load {
+impl NodeJobs {
     fn is_source(&self) -> bool {
         self.sends.iter().any(|amount| amount.jobs > 0)
     }
@@ -211,6 +209,6 @@ impl Load {
     }
 
     fn is_idle(&self) -> bool {
-        !self.is_source() && !self.is_target() && self.window.is_none() && self.takes.is_none()
+        !self.is_source() && !self.is_target() && self.window.is_none() && self.target_limit.is_none()
     }
 }

@@ -83,7 +83,7 @@ pub struct Progress {
     /// The mark before the first of `marks`.
     start: Option<Mark>,
     /// What was made since the repair began.
-    made: Made,
+    made: RepairSummary,
     /// Copies made by all repairs of this leadership, and their bytes.
     made_in_all: (u64, u64),
     /// Whether something was made since the repair began and its end was not reported yet.
@@ -92,7 +92,7 @@ pub struct Progress {
 
 /// What a repair has made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Made {
+pub struct RepairSummary {
     /// Copies.
     pub chunks: u64,
     /// Their bytes.
@@ -103,7 +103,7 @@ pub struct Made {
 
 /// How fast copies are made.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Rate {
+pub struct Throughput {
     /// Copies a second.
     pub chunks_per_s: f64,
     /// Bytes a second.
@@ -133,7 +133,7 @@ impl Progress {
         if self.last.is_none_or(|last| self.is_over(last, now)) {
             self.began = Some(now);
             self.last = Some(now);
-            self.made = Made::default();
+            self.made = RepairSummary::default();
             self.untold = false;
             self.last_took = Duration::ZERO;
             self.steps.clear();
@@ -233,7 +233,7 @@ impl Progress {
     }
 
     /// No chunk lacks copies any more. Returns, once, what the repair has made that ended with this.
-    pub(in crate::control) fn end(&mut self) -> Option<Made> {
+    pub(in crate::control) fn end(&mut self) -> Option<RepairSummary> {
         let ended = std::mem::take(&mut self.untold).then_some(self.made);
         if ended.is_some() {
             self.began = None;
@@ -261,9 +261,9 @@ impl Progress {
     /// The rate over the window, starting from its first result, because before that the jobs were on their way to
     /// their nodes. Zero if the repair has stopped.
     #[must_use]
-    pub fn rate(&self, now: Instant) -> Rate {
+    pub fn rate(&self, now: Instant) -> Throughput {
         let Some(age) = self.age(now) else {
-            return Rate::default();
+            return Throughput::default();
         };
         let window = self.window(age, now);
         let mut steps = self.within(window, now).peekable();
@@ -282,7 +282,7 @@ impl Progress {
             (chunks + step.chunks, bytes + step.bytes)
         });
         let span = span.max(STEP_TIME).as_secs_f64();
-        Rate {
+        Throughput {
             chunks_per_s: chunks as f64 / span,
             bytes_per_s: bytes as f64 / span,
         }
@@ -580,7 +580,7 @@ mod tests {
         made(&mut progress, 7, TOOK, start + Duration::from_secs(2));
         assert_eq!(
             progress.end(),
-            Some(Made {
+            Some(RepairSummary {
                 chunks: 2,
                 bytes: 12,
                 took: Duration::from_secs(2)
@@ -603,7 +603,7 @@ mod tests {
         assert_eq!(progress.eta(1, 1, start + Duration::from_secs(8)), None);
         assert_eq!(
             progress.rate(start + Duration::from_secs(8)),
-            Rate::default()
+            Throughput::default()
         );
     }
 }

@@ -1,46 +1,46 @@
-//! How many copies of a chunk count, and which of them can be copied.
+//! Determines which replicas of a chunk count, and which can serve as a source.
 
 use dfs_common::node::NodeState;
 
-use super::{Need, Wanted};
+use super::{RepairRequest, ReplicationPolicy};
 use crate::control::placement::{self, Candidate};
 
-/// The copies of a chunk.
+/// The replicas of a chunk.
 pub(super) struct Redundancy<'a> {
-    /// Holders that can be told to send their copy.
+    /// Nodes that can send their replica.
     pub(super) sources: Vec<&'a Candidate>,
-    /// Copies that count. Those on nodes that are being emptied do not.
-    pub(super) copies: usize,
-    /// Whether only one copy is certain to be readable, although more are wanted.
+    /// Replicas that count towards the target. Those on draining nodes do not.
+    pub(super) replicas: usize,
+    /// Whether only one replica is known to be readable, although the target is higher.
     pub(super) urgent: bool,
 }
 
 impl<'a> Redundancy<'a> {
-    pub(super) fn of(need: &Need, candidates: &'a [Candidate], wanted: Wanted) -> Self {
+    pub(super) fn of(request: &RepairRequest, candidates: &'a [Candidate], policy: ReplicationPolicy) -> Self {
         let holders = || {
-            need.holders
+            request.replicas
                 .iter()
                 .filter_map(|id| placement::find(candidates, *id))
         };
         let sources: Vec<&Candidate> = holders().filter(|c| can_send(c.state)).collect();
         let counts = |c: &&Candidate| !c.leaving && !c.is_gone();
-        let copies = holders().filter(counts).count();
-        let urgent = sources.len() == 1 && wanted.replication > 1;
+        let replicas = holders().filter(counts).count();
+        let urgent = sources.len() == 1 && policy.replication > 1;
         Self {
             sources,
-            copies,
+            replicas,
             urgent,
         }
     }
 
-    /// Copies on suspect nodes count, because these nodes usually return; but not if all copies but one are on suspect
-    /// nodes.
-    pub(super) fn is_enough(&self, wanted: Wanted) -> bool {
-        self.copies >= wanted.replication && !(self.urgent && self.sources.len() < self.copies)
+    /// Replicas on suspect nodes count, because such nodes usually return, unless only one other
+    /// replica is left.
+    pub(super) fn is_satisfied(&self, policy: ReplicationPolicy) -> bool {
+        self.replicas >= policy.replication && !(self.urgent && self.sources.len() < self.replicas)
     }
 }
 
-/// Whether a node in this state can be told to send.
+/// Returns whether a node in this state can be a repair source.
 pub(super) fn can_send(state: NodeState) -> bool {
     match state {
         NodeState::Alive | NodeState::Draining | NodeState::Maintenance => true,

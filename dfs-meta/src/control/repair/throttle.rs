@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// How much may be saved up, as time at the full rate. The planner runs at least twice a second.
+/// Burst size, as time at the full rate. The planner runs at least twice a second.
 const BURST: Duration = Duration::from_secs(1);
 
 /// A token bucket: a token is a byte that may be copied.
@@ -17,7 +17,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// No limit, until [`Throttle::refill`] sets one.
+    /// Creates a bucket without a limit; [`Throttle::refill`] sets one.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             bytes_per_s: 0,
@@ -31,7 +31,7 @@ impl Throttle {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
         let rate = self.bytes_per_s as f64;
         if self.bytes_per_s != bytes_per_s {
-            // What was saved or owed at the old rate does not apply to the new one.
+            // Tokens and debt from the old rate do not carry over.
             self.bytes_per_s = bytes_per_s;
             self.tokens = 0.0;
         } else {
@@ -40,8 +40,8 @@ impl Throttle {
         self.at = now;
     }
 
-    /// Whether nothing may be planned now.
-    pub(super) fn is_used_up(&self) -> bool {
+    /// Returns whether the bucket is empty.
+    pub(super) fn is_empty(&self) -> bool {
         self.bytes_per_s > 0 && self.tokens <= 0.0
     }
 
@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
             #[test]
-            fn the_rate_holds_whatever_the_sizes(
+            fn rate_is_exact_for_any_chunk_size(
                 rate in 1_000..100_000_000u64,
                 lengths in proptest::collection::vec(1..4_194_304u32, 1..50),
                 step_ms in 1..500u64,
@@ -89,7 +89,7 @@ mod tests {
                     now += Duration::from_millis(step_ms);
                     throttle.refill(rate, now);
                     for _ in 0..10_000 {
-                        if throttle.is_used_up() {
+                        if throttle.is_empty() {
                             break;
                         }
                         let length = lengths.next().expect("a cycle");
@@ -120,18 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_rate_is_in_force_at_once_and_none_is_no_limit() {
+    fn new_rate_applies_immediately_and_zero_is_unlimited() {
         let start = Instant::now();
         let mut throttle = Throttle::new(start);
-        assert!(!throttle.is_used_up());
+        assert!(!throttle.is_empty());
         throttle.refill(10, start);
-        assert!(throttle.is_used_up());
+        assert!(throttle.is_empty());
         throttle.refill(10, start + Duration::from_secs(1));
-        assert!(!throttle.is_used_up());
+        assert!(!throttle.is_empty());
         throttle.spend(1_000_000);
         throttle.refill(10, start + Duration::from_secs(60));
-        assert!(throttle.is_used_up());
+        assert!(throttle.is_empty());
         throttle.refill(0, start + Duration::from_secs(60));
-        assert!(!throttle.is_used_up());
+        assert!(!throttle.is_empty());
     }
 }

@@ -1,9 +1,9 @@
-//! Tests of the search for badly spread chunks on simulated nodes.
+//! Tests of the placement audit on simulated nodes.
 
 use proptest::prelude::*;
 
 use super::{
-    super::rebalance::{Fill, Move, destination},
+    super::rebalance::{NodeUsage, ReplicaMove, destination},
     *,
 };
 
@@ -33,23 +33,23 @@ fn nodes(racks: &[&str]) -> Vec<Candidate> {
 }
 
 /// Nodes with this many chunks.
-fn fills(chunks: &[u64]) -> Fills {
-    let fill = |(id, chunks): (u32, &u64)| Fill {
+fn fills(chunks: &[u64]) -> ClusterUsage {
+    let fill = |(id, chunks): (u32, &u64)| NodeUsage {
         node: NodeId(id),
         bytes: chunks * u64::from(LENGTH),
         capacity_bytes: 1000 * u64::from(LENGTH),
     };
-    Fills::new((1..).zip(chunks).map(fill).collect(), LENGTH)
+    ClusterUsage::new((1..).zip(chunks).map(fill).collect(), LENGTH)
 }
 
 fn better(nodes: &[Candidate], chunks: &[u64], holders: &[u32]) -> Option<(u32, u32)> {
     let holders: Vec<NodeId> = holders.iter().copied().map(NodeId).collect();
-    let places = Places::new(nodes, &fills(chunks), |node| !node.recently_failed);
-    places.better(&holders).map(|(from, to)| (from.0, to.0))
+    let places = Topology::new(nodes, &fills(chunks), |node| !node.recently_failed);
+    places.improving_move(&holders).map(|(from, to)| (from.0, to.0))
 }
 
 #[test]
-fn copies_in_one_rack_go_to_the_emptiest_node_of_another() {
+fn replica_moves_to_emptiest_node_of_another_rack() {
     let mut nodes = nodes(&["a", "a", "a", "b", "b"]);
     assert_eq!(
         better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
@@ -67,7 +67,7 @@ fn copies_in_one_rack_go_to_the_emptiest_node_of_another() {
     assert_eq!(
         better(&nodes, &[5, 7, 6, 3, 2], &[1, 2, 3]),
         None,
-        "nobody can take it now"
+        "no node can accept it"
     );
 }
 
@@ -84,7 +84,7 @@ fn a_third_rack_and_another_machine_are_better() {
     assert_eq!(
         better(&nodes, &[1, 1, 1, 1, 9], &[1, 3, 4, 5]),
         None,
-        "lost copies do not count"
+        "lost replicas do not count"
     );
     // Two nodes on one machine, in one rack with the others.
     let nodes = [
@@ -102,81 +102,81 @@ fn chunk(n: u8) -> ChunkId {
 }
 
 #[test]
-fn all_chunks_are_searched_again_when_the_nodes_change_or_time_has_passed() {
+fn audit_repeats_after_node_change_or_interval() {
     let mut nodes = nodes(&["a", "a", "b"]);
     let mut now = Instant::now();
-    let mut survey = Survey::default();
-    assert!(survey.resume(&nodes, None, now) && survey.count().is_none());
-    survey.note(chunk(1));
-    survey.pause(Some(chunk(2)));
+    let mut audit = PlacementAudit::default();
+    assert!(audit.resume(&nodes, None, now) && audit.count().is_none());
+    audit.record_misplaced(chunk(1));
+    audit.pause(Some(chunk(2)));
     nodes[1].rack = "c".into();
     assert!(
-        survey.resume(&nodes, None, now),
-        "what has begun is completed"
+        audit.resume(&nodes, None, now),
+        "a scan in progress is completed"
     );
-    assert_eq!(survey.last(), Some(chunk(2)));
-    survey.end(7, now);
+    assert_eq!(audit.last(), Some(chunk(2)));
+    audit.end(7, now);
     assert_eq!(
-        survey.count(),
-        Some(Count {
+        audit.count(),
+        Some(MisplacedCount {
             chunks: 1,
             at_ns: 7
         })
     );
     assert!(
-        survey.resume(&nodes, None, now),
+        audit.resume(&nodes, None, now),
         "a node has changed meanwhile"
     );
-    assert_eq!(survey.last(), None);
-    survey.end(8, now);
+    assert_eq!(audit.last(), None);
+    audit.end(8, now);
     assert_eq!(
-        survey.count(),
-        Some(Count {
+        audit.count(),
+        Some(MisplacedCount {
             chunks: 0,
             at_ns: 8
         })
     );
-    assert!(!survey.resume(&nodes, None, now));
-    assert!(survey.take_found().is_none(), "no rebalance runs");
-    now += SEARCH_INTERVAL;
-    assert!(survey.resume(&nodes, None, now));
+    assert!(!audit.resume(&nodes, None, now));
+    assert!(audit.take_found().is_none(), "no rebalance runs");
+    now += AUDIT_INTERVAL;
+    assert!(audit.resume(&nodes, None, now));
 }
 
 #[test]
-fn a_rebalance_is_done_after_a_whole_search_without_a_find() {
+fn rebalance_is_done_after_clean_audit() {
     let mut nodes = nodes(&["a", "a", "b"]);
     let now = Instant::now();
-    let mut survey = Survey::default();
-    assert!(survey.resume(&nodes, None, now));
-    survey.end(1, now);
-    assert!(!survey.is_done(), "that was before it began");
-    assert!(survey.resume(&nodes, Some(2), now));
-    survey.note(chunk(1));
-    survey.end(3, now);
-    assert!(!survey.resume(&nodes, Some(2), now), "first what was found");
+    let mut audit = PlacementAudit::default();
+    assert!(audit.resume(&nodes, None, now));
+    audit.end(1, now);
+    assert!(!audit.is_done(), "that scan preceded the rebalance");
+    assert!(audit.resume(&nodes, Some(2), now));
+    audit.record_misplaced(chunk(1));
+    audit.end(3, now);
+    assert!(!audit.resume(&nodes, Some(2), now), "misplaced chunks are processed first");
     assert_eq!(
-        (survey.take_found(), survey.take_found()),
+        (audit.take_found(), audit.take_found()),
         (Some(chunk(1)), None)
     );
-    assert!(!survey.is_done() && survey.resume(&nodes, Some(2), now));
-    survey.end(4, now);
-    assert!(!survey.resume(&nodes, Some(2), now) && survey.is_done());
+    assert!(!audit.is_done() && audit.resume(&nodes, Some(2), now));
+    audit.end(4, now);
+    assert!(!audit.resume(&nodes, Some(2), now) && audit.is_done());
     nodes[1].rack = "c".into();
     assert!(
-        survey.resume(&nodes, Some(2), now) && !survey.is_done(),
+        audit.resume(&nodes, Some(2), now) && !audit.is_done(),
         "there is a new rack"
     );
-    (0..FOUND_MAX).for_each(|_| survey.note(chunk(1)));
-    assert!(!survey.resume(&nodes, Some(2), now), "enough for now");
+    (0..FOUND_MAX).for_each(|_| audit.record_misplaced(chunk(1)));
+    assert!(!audit.resume(&nodes, Some(2), now), "the queue is full");
 }
 
-/// How near the copies of a chunk are to each other.
+/// Failure domains shared between all pairs of a chunk's replicas.
 fn closeness(nodes: &[Candidate], holders: &[NodeId]) -> usize {
     let at = |id: NodeId| &nodes[id.0 as usize - 1];
     let others = |a: NodeId| holders.iter().filter(move |b| **b > a);
     holders
         .iter()
-        .map(|a| others(*a).map(|b| at(*a).nearness(at(*b))).sum::<usize>())
+        .map(|a| others(*a).map(|b| at(*a).shared_domains(at(*b))).sum::<usize>())
         .sum()
 }
 
@@ -190,10 +190,10 @@ fn replaced(holders: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Moves that spread copies and moves that even out the fill take turns. Together they come to an end, and then no
-    /// single move would spread any chunk better.
+    /// Alternating moves for spread and for utilization terminate, and afterwards no single move
+    /// improves the spread of any chunk.
     #[test]
-    fn any_cluster_is_spread_and_then_rests(
+    fn spreading_converges(
         places in proptest::collection::vec((0..4u8, 0..3u8), 3..9),
         seeds in proptest::collection::vec(any::<u32>(), 1..40),
     ) {
@@ -210,14 +210,14 @@ proptest! {
             let mut has_moved = false;
             for at in 0..chunks.len() {
                 let mut fills = fills(&held(&chunks));
-                if let Some((from, to)) = Places::new(&nodes, &fills, |_| true).better(&chunks[at]) {
+                if let Some((from, to)) = Topology::new(&nodes, &fills, |_| true).improving_move(&chunks[at]) {
                     let after = replaced(&chunks[at], from, to);
                     prop_assert!(!chunks[at].contains(&to) && closeness(&nodes, &after) < closeness(&nodes, &chunks[at]));
-                    fills.shift(Move { length: LENGTH, from, to });
+                    fills.apply_move(ReplicaMove { length: LENGTH, from, to });
                     chunks[at] = after;
 has_moved = true;
                 }
-                let evened = fills.givers().into_iter().filter(|from| chunks[at].contains(from)).find_map(|from| {
+                let evened = fills.sources().into_iter().filter(|from| chunks[at].contains(from)).find_map(|from| {
                     Some((from, destination(&chunks[at], LENGTH, from, &fills, &nodes, 0)?))
                 });
                 if let Some((from, to)) = evened {
@@ -228,7 +228,7 @@ has_moved = true;
                 }
             }
             moves += 1;
-            prop_assert!(moves < 1000, "it goes on and on");
+            prop_assert!(moves < 1000, "does not terminate");
             if !has_moved {
                 break;
             }

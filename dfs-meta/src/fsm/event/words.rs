@@ -1,6 +1,6 @@
 //! Texts for facts, and how facts are combined.
 
-use dfs_common::{NodeId, node::NodeState, units::utc};
+use dfs_common::{NodeId, node::NodeState, units::format_utc};
 
 use super::{super::state::State, Fact, Severity};
 
@@ -341,7 +341,7 @@ impl Fact {
                 format!(
                     "{} is in maintenance until {} UTC",
                     name(node),
-                    utc(*until_ns)
+                    format_utc(*until_ns)
                 )
             }
             Self::MaintenanceEnded { node, reason } => {

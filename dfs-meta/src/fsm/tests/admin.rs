@@ -2,7 +2,7 @@
 
 use dfs_common::{
     ErrorCode, NodeId,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 
 use super::{
@@ -66,7 +66,7 @@ fn copies_on_a_draining_node_keep_chunks_alive_and_are_wanted_elsewhere() {
         lab.administer(1, Action::FinishDrain)
             .expect_err("not yet")
             .code,
-        ErrorCode::Stale
+        ErrorCode::NodeStateConflict
     );
     copy(&mut lab, 1, 4);
     assert_eq!(lab.state.rests(NodeId(1)).chunks, 1);
@@ -91,8 +91,8 @@ fn the_last_copies_on_draining_nodes_are_at_risk_and_not_lost() {
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1]);
     lab.administer(1, Action::Drain).expect("may be drained");
-    lab.set_health(2, Health::Dead);
-    lab.set_health(3, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
+    lab.set_health(3, NodeLiveness::Dead);
     let figures = lab.state.counters();
     assert_eq!(
         (figures.missing, figures.endangered, figures.lacking_copies),
@@ -104,7 +104,7 @@ fn the_last_copies_on_draining_nodes_are_at_risk_and_not_lost() {
         Some((1, chunk_id(1))),
         "before all others"
     );
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     assert_eq!(
         (
             lab.state.counters().missing,
@@ -167,7 +167,7 @@ fn undrained_copies_count_again() {
             chunks: 1
         })
     );
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     assert!(
         refused(&mut lab, 2, Action::Drain).contains("is dead: there is nothing to copy from it")
     );
@@ -212,8 +212,8 @@ fn a_node_goes_when_nothing_rests_on_it_and_never_comes_back() {
     assert!(refused(&mut lab, 1, Action::Undrain).contains("was removed from the cluster already"));
     let back = Command::SetNodeHealth {
         node: NodeId(1),
-        health: Health::Suspect,
-        from: Health::Alive,
+        health: NodeLiveness::Suspect,
+        from: NodeLiveness::Alive,
     };
     assert!(lab.apply(back).is_err());
     copy(&mut lab, 1, 1);
@@ -250,7 +250,7 @@ fn losses_must_be_accepted_and_are_told() {
             true,
         ),
     );
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     lab.must(Command::ReplicasLost {
         node: NodeId(2),
         chunks: vec![chunk_id(1)],
@@ -310,16 +310,16 @@ fn copies_on_silent_nodes_are_not_relied_on() {
         })
     };
     assert_eq!(lost_and_endangered(&lab), [(0, 0), (0, 0), (0, 0)]);
-    lab.set_health(3, Health::Suspect);
+    lab.set_health(3, NodeLiveness::Suspect);
     assert_eq!(lost_and_endangered(&lab), [(0, 1), (0, 1), (0, 0)]);
-    lab.set_health(2, Health::Suspect);
+    lab.set_health(2, NodeLiveness::Suspect);
     assert_eq!(lost_and_endangered(&lab), [(1, 0), (0, 1), (0, 1)]);
     // The node is drained, and then all nodes with the same chunks fall silent.
     lab.administer(1, Action::Drain).expect("may be drained");
     copy(&mut lab, 1, 4);
     lab.administer(1, Action::FinishDrain)
         .expect("it is elsewhere");
-    lab.set_health(4, Health::Suspect);
+    lab.set_health(4, NodeLiveness::Suspect);
     let obstacle = |lab: &Lab| {
         let impact = lab.state.impact(NodeId(1), || true, &mut |_, _| {});
         lab.state
@@ -338,7 +338,7 @@ fn a_dead_node_goes_when_nothing_is_lost_with_it() {
     let mut lab = Lab::new();
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1]);
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     assert_eq!(lab.state.counters().under_replicated, 1);
     let impact = lab.state.impact(NodeId(1), || true, &mut |_, _| {});
     assert_eq!(
@@ -364,7 +364,7 @@ fn what_a_dead_node_takes_with_it_can_be_accepted() {
     let mut lab = Lab::new();
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1]);
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     lab.administer(1, Action::Remove { lose: true })
         .expect("accepted");
     assert_eq!(lab.state.counters().under_replicated, 1);
@@ -408,7 +408,7 @@ fn a_removed_file_keeps_its_node_until_it_is_released() {
         lab.administer(1, Action::FinishDrain)
             .expect_err("not yet")
             .code,
-        ErrorCode::Stale
+        ErrorCode::NodeStateConflict
     );
     assert!(
         refused(&mut lab, 1, Action::Remove { lose: false })
@@ -438,13 +438,13 @@ fn maintenance_is_bounded_and_ends() {
     let early = lab
         .administer(1, Action::EndMaintenance { expired: true })
         .expect_err("not over");
-    assert_eq!(early.code, ErrorCode::Stale);
+    assert_eq!(early.code, ErrorCode::NodeStateConflict);
     let restored = State::read_snapshot(&mut &bytes_of(&lab.state)[..]).expect("just written");
     assert_eq!(
         restored.node(NodeId(1)).map(|node| node.admin),
         Some(Admin::Maintenance { until_ns })
     );
-    lab.set_health(1, Health::Suspect);
+    lab.set_health(1, NodeLiveness::Suspect);
     lab.must(lab.register(1));
     assert_eq!(
         lab.node(1).state(),
@@ -471,7 +471,7 @@ fn who_dies_in_maintenance_is_in_service_when_it_returns() {
     let until_ns = lab.now_ns + MINUTE_NS;
     lab.administer(1, Action::StartMaintenance { until_ns })
         .expect("a minute");
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     assert_eq!(
         (lab.node(1).state(), lab.node(1).admin),
         (NodeState::Dead, Admin::InService)

@@ -1,6 +1,6 @@
 //! References, receipts, garbage, deletion, danger.
 
-use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::Health};
+use dfs_common::{ChunkId, ErrorCode, FileId, NodeId, node::NodeLiveness};
 
 use super::{
     super::{Command, RepairLimits, Reply},
@@ -255,9 +255,9 @@ fn the_most_endangered_chunk_comes_first() {
             .collect::<Vec<_>>()
     };
     assert_eq!(order(&lab), [(2, 2), (2, 3), (2, 4)]);
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     assert_eq!(order(&lab), [(1, 2), (1, 3), (2, 1), (2, 4)]);
-    lab.set_health(4, Health::Dead);
+    lab.set_health(4, NodeLiveness::Dead);
     assert_eq!(order(&lab), [(0, 3), (1, 2), (1, 4), (2, 1)]);
     let figures = lab.state.counters();
     assert_eq!(
@@ -274,8 +274,8 @@ fn the_most_endangered_chunk_comes_first() {
         .under_replicated(Some((0, ChunkId([0xff; 32]))))
         .count();
     assert_eq!(repairable, 3);
-    lab.set_health(1, Health::Alive);
-    lab.set_health(4, Health::Suspect);
+    lab.set_health(1, NodeLiveness::Alive);
+    lab.set_health(4, NodeLiveness::Suspect);
     assert_eq!(
         order(&lab),
         [(2, 2), (2, 3), (2, 4)],
@@ -336,13 +336,13 @@ fn chunks_with_too_many_copies_are_indexed_until_they_are_released() {
         chunks: vec![chunk_id(1)],
     });
     assert_eq!(over_replicated(&lab), [2]);
-    lab.set_health(3, Health::Dead);
+    lab.set_health(3, NodeLiveness::Dead);
     assert_eq!(
         over_replicated(&lab),
         Vec::<u8>::new(),
         "copies of dead nodes do not count"
     );
-    lab.set_health(3, Health::Alive);
+    lab.set_health(3, NodeLiveness::Alive);
     lab.ok(s, unlink(ROOT, "f"));
     assert_eq!(over_replicated(&lab), [2]);
     lab.release();
@@ -357,7 +357,7 @@ fn what_lacks_is_counted_in_copies_and_bytes() {
     let mut lab = Lab::new();
     let s = lab.session(1);
     lab.publish(s, ROOT, "f", &[1, 2]);
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     let lacking = |lab: &Lab| {
         (
             lab.state.counters().lacking_copies,
@@ -365,9 +365,9 @@ fn what_lacks_is_counted_in_copies_and_bytes() {
         )
     };
     assert_eq!(lacking(&lab), (2, 200));
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     assert_eq!(lacking(&lab), (4, 400));
-    lab.set_health(3, Health::Dead);
+    lab.set_health(3, NodeLiveness::Dead);
     assert_eq!(
         lacking(&lab),
         (0, 0),

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{FileId, NodeId, SessionId, node::Health};
+use dfs_common::{FileId, NodeId, SessionId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::{
@@ -246,7 +246,7 @@ impl World {
             self.writers.retain(|writer| writer.session != session);
             self.sessions[number] = self.lab.session(raw[1] % 2 + 1);
         } else {
-            let states = [Health::Alive, Health::Suspect, Health::Dead];
+            let states = [NodeLiveness::Alive, NodeLiveness::Suspect, NodeLiveness::Dead];
             self.lab.set_health(node, states[usize::from(raw[2] % 3)]);
         }
     }

@@ -2,7 +2,7 @@
 
 use dfs_common::{
     NodeId, Uuid,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 
 use super::{
@@ -53,9 +53,9 @@ fn a_node_that_dies_tells_what_it_costs() {
     let session = lab.session(1);
     lab.publish(session, ROOT, "f", &[1, 2]);
     let before = lab.state.last_event();
-    lab.set_health(1, Health::Dead);
-    lab.set_health(2, Health::Dead);
-    lab.set_health(3, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
+    lab.set_health(3, NodeLiveness::Dead);
     let died = |n, endangered, missing| Fact::NodeState {
         node: NodeId(n),
         from: NodeState::Alive,
@@ -108,7 +108,7 @@ fn a_process_is_recorded_once_however_often_it_registers() {
 #[test]
 fn a_swapped_disk_is_recorded() {
     let mut lab = Lab::new();
-    lab.set_health(1, Health::Suspect);
+    lab.set_health(1, NodeLiveness::Suspect);
     let before = lab.state.last_event();
     let Command::RegisterNode {
         name,

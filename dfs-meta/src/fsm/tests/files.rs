@@ -180,7 +180,7 @@ fn changes_replace_nothing_but_their_base() {
         (nothing, &[]),
         (first.file_id.expect("published"), &[1, 3]),
     ] {
-        assert_eq!(lab.code(a, changes(id, base, chunks)), ErrorCode::Stale);
+        assert_eq!(lab.code(a, changes(id, base, chunks)), ErrorCode::VersionConflict);
     }
     assert_eq!(lab.content(log.ino), [1, 2]);
 
@@ -393,7 +393,7 @@ fn each_flush_publishes_under_an_id_of_its_own() {
         (100, Some(attr.ino))
     );
     lab.release();
-    assert_eq!(lab.state.layout_of(id), Err(ErrorCode::Stale));
+    assert_eq!(lab.state.layout_of(id), Err(ErrorCode::VersionDeleted));
     assert_eq!(lab.doomed(1), [1]);
 }
 
@@ -446,9 +446,9 @@ fn a_change_time_that_was_told_a_moment_ago_stays() {
         (attr.mtime_ns, attr.ctime_ns)
     };
     lab.now_ns += 2_000_000_000;
-    let told = |changed_ns| SetTime::Told {
+    let told = |changed_ns| SetTime::Observed {
         at_ns: 7,
-        changed_ns,
+        ctime_ns: changed_ns,
     };
     assert_eq!(
         publish(&mut lab, 1, told(created_ns + 1)),
@@ -602,8 +602,8 @@ fn pending_versions_belong_to_their_session() {
     let b = lab.session(2);
     let file = lab.publish(a, ROOT, "f", &[1]).ino;
     let id = lab.open_write(a, file);
-    assert_eq!(lab.code(b, commit(id, &[], true)), ErrorCode::Stale);
-    assert_eq!(lab.code(b, Op::AbortFile { file_id: id }), ErrorCode::Stale);
+    assert_eq!(lab.code(b, commit(id, &[], true)), ErrorCode::NoWriteLease);
+    assert_eq!(lab.code(b, Op::AbortFile { file_id: id }), ErrorCode::NoWriteLease);
     assert_eq!(
         lab.code(
             b,
@@ -636,7 +636,7 @@ fn pending_versions_belong_to_their_session() {
     );
     lab.ok(a, Op::AbortFile { file_id: id });
     lab.ok(a, Op::AbortFile { file_id: id });
-    assert_eq!(lab.code(a, commit(id, &[], true)), ErrorCode::Stale);
+    assert_eq!(lab.code(a, commit(id, &[], true)), ErrorCode::NoWriteLease);
     assert_eq!(lab.content(file), [1]);
 }
 

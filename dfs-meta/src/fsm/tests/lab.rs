@@ -2,7 +2,7 @@
 
 use dfs_common::{
     Attr, ChunkId, ClusterId, ErrorCode, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid,
-    layout::Replicas, node::Health,
+    layout::Replicas, node::NodeLiveness,
 };
 
 use super::super::{
@@ -361,7 +361,7 @@ impl Lab {
         chunks.iter().map(|chunk| chunk.id.0[0]).collect()
     }
 
-    pub(super) fn set_health(&mut self, node: u32, health: Health) {
+    pub(super) fn set_health(&mut self, node: u32, health: NodeLiveness) {
         let from = self.state.node(NodeId(node)).expect("registered").health;
         self.must(Command::SetNodeHealth {
             node: NodeId(node),

@@ -478,7 +478,7 @@ impl Model {
                     .writers
                     .get(file_id)
                     .filter(|writer| writer.session == session);
-                let ino = writer.ok_or(ErrorCode::Stale)?.ino;
+                let ino = writer.ok_or(ErrorCode::NoWriteLease)?.ino;
                 let Some(Thing::File(current)) = self.things.get(&ino) else {
                     panic!("a writer writes a file")
                 };
@@ -488,7 +488,7 @@ impl Model {
                     false => {
                         self.versions()
                             .find(|(id, _)| *id == base)
-                            .ok_or(ErrorCode::Stale)?
+                            .ok_or(ErrorCode::VersionConflict)?
                             .1
                     }
                 };
@@ -500,14 +500,14 @@ impl Model {
                 );
                 for (index, chunk) in changed {
                     // Only a base that is not the current version has too few slots.
-                    *chunks.get_mut(*index as usize).ok_or(ErrorCode::Stale)? = chunk.clone();
+                    *chunks.get_mut(*index as usize).ok_or(ErrorCode::VersionConflict)? = chunk.clone();
                 }
                 let new: Slots = chunks.iter().map(|chunk| chunk.chunk.0[0]).collect();
                 match current {
                     Some((id, _, _)) if id == base => {}
                     Some((_, s, slots)) if (s, slots) == (size, &new) => {}
-                    Some(_) => return Err(ErrorCode::Stale),
-                    None if !base.is_zero() => return Err(ErrorCode::Stale),
+                    Some(_) => return Err(ErrorCode::VersionConflict),
+                    None if !base.is_zero() => return Err(ErrorCode::VersionConflict),
                     None if self.has_beaten_name(ino) => return Err(ErrorCode::AlreadyExists),
                     None => {}
                 }
@@ -519,7 +519,7 @@ impl Model {
                     .get(file_id)
                     .is_some_and(|writer| writer.session != session)
                 {
-                    return Err(ErrorCode::Stale);
+                    return Err(ErrorCode::NoWriteLease);
                 }
                 self.writers.remove(file_id);
                 let left: Vec<u8> = self
@@ -538,7 +538,7 @@ impl Model {
                     .get(file_id)
                     .is_some_and(|writer| writer.session != session)
                 {
-                    return Err(ErrorCode::Stale);
+                    return Err(ErrorCode::NoWriteLease);
                 }
                 self.writers.remove(file_id);
                 Ok((None, false))
@@ -713,7 +713,7 @@ impl Model {
             .writers
             .get(&file_id)
             .filter(|writer| writer.session == session)
-            .ok_or(ErrorCode::Stale)?;
+            .ok_or(ErrorCode::NoWriteLease)?;
         let ino = writer.ino;
         if size.div_ceil(100) != chunks.len() as u64
             || !chunks.iter().all(|chunk| self.is_durable(chunk, chunks))

@@ -1,6 +1,6 @@
 //! Numbers, names and states of storage nodes.
 
-use dfs_common::{ErrorCode, NodeId, Uuid, node::Health};
+use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::{
     super::{Action, Command, Reply},
@@ -57,9 +57,9 @@ fn a_name_is_taken_over_only_from_a_node_that_is_not_alive() {
         "{refusal}"
     );
     assert!(lab.apply(register(9, "new", "host-1:4000")).is_err());
-    lab.set_health(1, Health::Suspect);
+    lab.set_health(1, NodeLiveness::Suspect);
     lab.must(register(9, "storage-1", "host-1:4000"));
-    assert_eq!(lab.node(1).health, Health::Dead);
+    assert_eq!(lab.node(1).health, NodeLiveness::Dead);
     assert!(
         lab.apply(lab.register(1)).is_err(),
         "the old one finds its name taken"
@@ -73,7 +73,7 @@ fn a_silent_node_keeps_its_name_from_other_machines_until_it_is_dead() {
     lab.administer(1, Action::StartMaintenance { until_ns })
         .expect("a minute");
     for (node, known) in [(1, 1_u8), (2, 2)] {
-        lab.set_health(node, Health::Suspect);
+        lab.set_health(node, NodeLiveness::Suspect);
         let refusal = lab
             .apply(register(9, &format!("storage-{node}"), "new:4000"))
             .expect_err("it may return");
@@ -84,12 +84,12 @@ fn a_silent_node_keeps_its_name_from_other_machines_until_it_is_dead() {
         );
         assert_eq!(
             lab.node(node).health,
-            Health::Suspect,
+            NodeLiveness::Suspect,
             "and none of its chunks is copied"
         );
         lab.must(lab.register(known));
     }
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     lab.must(register(9, "storage-2", "new:4000"));
 }
 
@@ -118,13 +118,13 @@ fn health_changes_only_from_what_it_was_decided_on() {
         from,
     };
     let code = lab
-        .apply(set(Health::Suspect, Health::Dead))
+        .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
         .expect_err("is alive")
         .code;
-    assert_eq!(code, ErrorCode::Stale);
-    lab.must(set(Health::Alive, Health::Suspect));
+    assert_eq!(code, ErrorCode::NodeStateConflict);
+    lab.must(set(NodeLiveness::Alive, NodeLiveness::Suspect));
     lab.must(lab.register(1));
-    assert!(lab.apply(set(Health::Suspect, Health::Dead)).is_err());
+    assert!(lab.apply(set(NodeLiveness::Suspect, NodeLiveness::Dead)).is_err());
 }
 
 #[test]
@@ -136,10 +136,10 @@ fn a_node_that_stops_is_suspect_at_once() {
     };
     assert_eq!(
         lab.apply(stop(9)).expect_err("another process").code,
-        ErrorCode::Stale
+        ErrorCode::NodeStateConflict
     );
     lab.must(stop(2));
-    assert_eq!(lab.node(2).health, Health::Suspect);
+    assert_eq!(lab.node(2).health, NodeLiveness::Suspect);
     assert!(
         lab.apply(Command::DeregisterNode {
             node: NodeId(50),

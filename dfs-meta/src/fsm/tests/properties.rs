@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, node::Health};
+use dfs_common::{ErrorCode, FileId, FileKind, InodeId, NodeId, SessionId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::{
@@ -237,7 +237,7 @@ impl Run {
                 };
             }
             38 => {
-                let health = [Health::Alive, Health::Alive, Health::Suspect, Health::Dead]
+                let health = [NodeLiveness::Alive, NodeLiveness::Alive, NodeLiveness::Suspect, NodeLiveness::Dead]
                     [usize::from(raw[3] % 4)];
                 return Command::SetNodeHealth {
                     node,

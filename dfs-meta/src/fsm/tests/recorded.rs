@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{FileKind, NodeId, SetAttr, SetTime, checksum::crc32c, node::Health};
+use dfs_common::{FileKind, NodeId, SetAttr, SetTime, checksum::crc32c, node::NodeLiveness};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Visitor, value::Error},
@@ -374,7 +374,7 @@ fn script() -> Vec<Batch> {
         node: NodeId(4),
         incarnation: 4,
     });
-    lab.set_health(4, Health::Dead);
+    lab.set_health(4, NodeLiveness::Dead);
     lab.must(Command::Recount);
     lab.must(lab.register(4));
     while lab.state.is_recounting() {
@@ -456,7 +456,7 @@ fn script() -> Vec<Batch> {
 
     lab.apply(register(9, "storage-3", "new:4000"))
         .expect_err("the name is taken");
-    lab.set_health(3, Health::Suspect);
+    lab.set_health(3, NodeLiveness::Suspect);
     lab.apply(register(9, "storage-3", "new:4000"))
         .expect_err("its owner may return");
     lab.must(register(9, "storage-3", "host-3:4000"));

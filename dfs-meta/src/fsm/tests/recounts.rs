@@ -1,6 +1,6 @@
 //! Storage nodes with more copies than one command recounts, which is four in tests.
 
-use dfs_common::{ErrorCode, NodeId, node::Health};
+use dfs_common::{ErrorCode, NodeId, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::{
@@ -28,7 +28,7 @@ pub(super) fn finish(lab: &mut Lab) -> usize {
 #[test]
 fn one_command_recounts_only_some_copies() {
     let mut lab = filled();
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     let mut seen = vec![lab.state.counters().under_replicated];
     while lab.state.is_recounting() {
         lab.must(Command::Recount);
@@ -46,13 +46,13 @@ fn one_command_recounts_only_some_copies() {
 #[test]
 fn a_node_that_returns_early_is_recounted_only_where_it_was_lost() {
     let mut lab = filled();
-    lab.set_health(2, Health::Dead);
-    lab.set_health(2, Health::Alive);
+    lab.set_health(2, NodeLiveness::Dead);
+    lab.set_health(2, NodeLiveness::Alive);
     assert_eq!(
         (lab.state.counters().full, lab.state.is_recounting()),
         (10, false)
     );
-    lab.set_health(2, Health::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     lab.must(Command::Recount);
     lab.must(lab.register(2));
     lab.administer(2, Action::Drain).expect("may be drained");
@@ -61,7 +61,7 @@ fn a_node_that_returns_early_is_recounted_only_where_it_was_lost() {
         lab.administer(2, Action::FinishDrain)
             .expect_err("not counted")
             .code,
-        ErrorCode::Stale
+        ErrorCode::NodeStateConflict
     );
     finish(&mut lab);
     assert_eq!(
@@ -76,10 +76,10 @@ fn a_node_that_returns_early_is_recounted_only_where_it_was_lost() {
 #[test]
 fn the_event_of_a_death_tells_all_losses_at_once() {
     let mut lab = filled();
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     finish(&mut lab);
     for (node, wanted) in [(2, (10, 0)), (3, (0, 10))] {
-        lab.set_health(node, Health::Dead);
+        lab.set_health(node, NodeLiveness::Dead);
         assert!(lab.state.is_recounting());
         let told = lab
             .state
@@ -111,7 +111,7 @@ fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
             .map(|event| event.fact.clone())
             .expect("told")
     };
-    (1..=3).for_each(|node| lab.set_health(node, Health::Dead));
+    (1..=3).for_each(|node| lab.set_health(node, NodeLiveness::Dead));
     finish(&mut lab);
     assert_eq!(
         last(&lab),
@@ -120,7 +120,7 @@ fn what_several_changes_at_once_mean_is_told_when_everything_is_counted() {
             missing: 10
         }
     );
-    lab.set_health(1, Health::Alive);
+    lab.set_health(1, NodeLiveness::Alive);
     let told = last(&lab);
     assert!(
         matches!(
@@ -150,7 +150,7 @@ fn a_removed_node_is_forgotten_little_by_little() {
     lab.publish(s, ROOT, "g", &[21, 22, 23]);
     lab.ok(s, unlink(ROOT, "g"));
     lab.release();
-    lab.set_health(1, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
     let remove = Action::Remove { lose: true };
     assert_eq!(
         lab.administer(1, remove).expect_err("not counted yet").code,
@@ -180,8 +180,8 @@ let chunk = chunk_id(CHUNKS[chunk]);
             let set = |health, from| Command::SetNodeHealth { node: id, health, from };
             // Some of these are refused.
             let _ = lab.apply(match what {
-                0 | 1 => set(Health::Dead, health),
-                2 | 3 => set(Health::Alive, health),
+                0 | 1 => set(NodeLiveness::Dead, health),
+                2 | 3 => set(NodeLiveness::Alive, health),
                 4 => Command::Administer { node: id, action: Action::Drain },
                 5 => Command::Administer { node: id, action: Action::Undrain },
                 6 => Command::Administer { node: id, action: Action::Remove { lose: node == 3 } },
@@ -197,7 +197,7 @@ let chunk = chunk_id(CHUNKS[chunk]);
         for chunk in CHUNKS.iter().filter_map(|n| lab.state.chunk(chunk_id(*n))) {
             let holders = || chunk.replicas.iter().map(|node| lab.node(node.0));
             prop_assert!(holders().all(|node| node.is_member()));
-            let live = holders().filter(|node| node.health != Health::Dead);
+            let live = holders().filter(|node| node.health != NodeLiveness::Dead);
             prop_assert_eq!(chunk.live() as usize, live.clone().count());
             prop_assert_eq!(chunk.counted() as usize, live.filter(|node| !node.is_leaving()).count());
         }

@@ -40,7 +40,7 @@ fn an_acknowledged_number_is_stale() {
             .expect_err("refused")
             .code
     };
-    assert_eq!(code(&mut lab, 1, 0), ErrorCode::Stale);
+    assert_eq!(code(&mut lab, 1, 0), ErrorCode::AlreadyAcknowledged);
     assert_eq!(code(&mut lab, 3, 3), ErrorCode::InvalidArgument);
     assert_eq!(code(&mut lab, 0, 0), ErrorCode::InvalidArgument);
     lab.must(mutate(s, 5, 2, "out of order"));

@@ -232,7 +232,7 @@ fn changes_are_published_only_on_top_of_the_version_that_they_refer_to() {
     );
     assert_eq!(
         lab.code(s, commit_changes(writer, first, 5, &[])),
-        ErrorCode::Stale
+        ErrorCode::VersionConflict
     );
     let second = base(&lab);
     lab.ok(s, commit_changes(writer, second, 8, &[(6, new(8))]));
@@ -251,7 +251,7 @@ fn changes_are_published_only_on_top_of_the_version_that_they_refer_to() {
     lab.ok(s, commit_changes(other, last, 3, &[(0, new(9))]));
     assert_eq!(
         lab.code(s, commit_changes(writer, last, 3, &[(2, new(9))])),
-        ErrorCode::Stale
+        ErrorCode::VersionConflict
     );
     let last = base(&lab);
     let holes = CommittedChunk {

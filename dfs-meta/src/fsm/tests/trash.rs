@@ -1,6 +1,6 @@
 //! What goes into the trash, what does not, and how it is restored or deleted.
 
-use dfs_common::{ErrorCode, FileId, InodeId, SetAttr, node::Health};
+use dfs_common::{ErrorCode, FileId, InodeId, SetAttr, node::NodeLiveness};
 
 use super::{
     super::{Command, Op, Reason, Reply, State, trash::Cursor},
@@ -364,8 +364,8 @@ fn chunks_in_the_trash_are_repaired_and_counted_apart() {
         ),
         (3, 300, 1, 0)
     );
-    lab.set_health(1, Health::Dead);
-    lab.set_health(2, Health::Dead);
+    lab.set_health(1, NodeLiveness::Dead);
+    lab.set_health(2, NodeLiveness::Dead);
     let figures = lab.state.counters();
     assert_eq!(
         (
@@ -382,7 +382,7 @@ fn chunks_in_the_trash_are_repaired_and_counted_apart() {
         .map(|(_, id)| id.0[0])
         .collect();
     assert_eq!(danger, [1, 2]);
-    lab.set_health(3, Health::Dead);
+    lab.set_health(3, NodeLiveness::Dead);
     assert_eq!(lab.state.counters().trash_missing, 1);
 }
 

@@ -10,18 +10,18 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     fsm::{self, Command, Reply},
     raft::{
-        DataDirError, Handle, LOG_BYTES_MAX, Member, Node, Settings, StartError, StoreError,
+        DataDirError, RaftHandle, LOG_BYTES_MAX, Member, RaftNode, RaftSettings, StartError, StoreError,
         core::Phase,
     },
 };
 
-/// Nothing in these tests takes this long.
-pub(super) const LIMIT: Duration = Duration::from_secs(20);
+/// Timeout for every wait in these tests.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One node.
-pub(super) struct Running {
-    pub(super) node: Node,
-    pub(super) handle: Handle,
+pub(super) struct RunningNode {
+    pub(super) node: RaftNode,
+    pub(super) handle: RaftHandle,
     cancel: CancellationToken,
     serving: JoinHandle<()>,
 }
@@ -32,11 +32,11 @@ pub(super) struct Group {
     peers: Vec<Member>,
     snapshot_threshold: u64,
     log_bytes_max: u64,
-    /// The highest rules that each node knows. At first, nobody knows new ones.
-    pub(super) rules: Vec<u32>,
+    /// The highest feature version of each node; initially 1.
+    pub(super) feature_versions: Vec<u32>,
     /// The longest election timeout of each node.
     pub(super) election_max: Vec<Duration>,
-    pub(super) nodes: Vec<Option<Running>>,
+    pub(super) nodes: Vec<Option<RunningNode>>,
 }
 
 impl Group {
@@ -74,7 +74,7 @@ impl Group {
             peers,
             snapshot_threshold,
             log_bytes_max,
-            rules,
+            feature_versions: rules,
             election_max,
             nodes: Vec::new(),
         };
@@ -92,20 +92,20 @@ impl Group {
         self.dir.path().join(&self.peers[at].name)
     }
 
-    pub(super) fn settings(&self, at: usize) -> Settings {
-        Settings {
+    pub(super) fn settings(&self, at: usize) -> RaftSettings {
+        RaftSettings {
             me: self.peers[at].clone(),
             peers: self.peers.clone(),
             join: Vec::new(),
             data_dir: self.path(at),
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(400),
-            election_max: self.election_max[at],
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout_min: Duration::from_millis(400),
+            election_timeout_max: self.election_max[at],
             snapshot_threshold: self.snapshot_threshold,
-            log_keep: 1000,
-            log_file_bytes: crate::store::journal::FILE_BYTES,
+            log_retain_entries: 1000,
+            log_segment_bytes: crate::store::journal::SEGMENT_BYTES,
             log_bytes_max: self.log_bytes_max,
-            rules: self.rules[at],
+            feature_version_max: self.feature_versions[at],
             trash_retention: std::time::Duration::ZERO,
             cluster: fsm::Settings::default(),
         }
@@ -116,20 +116,20 @@ impl Group {
         self.nodes[at].take().expect("runs").stop().await;
     }
 
-    /// Closes the listener of a node, so that it can call the others but hears nothing from them.
-    pub(super) async fn deafen(&mut self, at: usize) {
+    /// Closes a node's listener, so that it can send requests but receives none.
+    pub(super) async fn close_listener(&mut self, at: usize) {
         let running = self.nodes[at].as_mut().expect("runs");
         running.cancel.cancel();
-        timeout(LIMIT, &mut running.serving)
+        timeout(TIMEOUT, &mut running.serving)
             .await
             .expect("connections end")
             .unwrap();
     }
 
     /// Opens the listener of a node again.
-    pub(super) async fn hear(&mut self, at: usize) {
+    pub(super) async fn reopen_listener(&mut self, at: usize) {
         let listener = listen_again(&self.peers[at].address).await;
-        let Running { node, .. } = self.nodes[at].take().expect("runs");
+        let RunningNode { node, .. } = self.nodes[at].take().expect("runs");
         self.nodes[at] = Some(serve(node, listener));
     }
 
@@ -140,8 +140,8 @@ impl Group {
 
     /// Replaces the machine of a stopped node by one with the same name, but without its data. Returns the settings for
     /// the old data.
-    pub(super) async fn replace_machine(&mut self, at: usize) -> Settings {
-        let kept = Settings {
+    pub(super) async fn replace_machine(&mut self, at: usize) -> RaftSettings {
+        let kept = RaftSettings {
             data_dir: self.path(at).with_extension("kept"),
             ..self.settings(at)
         };
@@ -161,11 +161,11 @@ impl Group {
         }
     }
 
-    pub(super) fn handle(&self, at: usize) -> &Handle {
+    pub(super) fn handle(&self, at: usize) -> &RaftHandle {
         &self.nodes[at].as_ref().expect("runs").handle
     }
 
-    /// Waits until a node serves as the leader, and returns its position.
+    /// Waits until a node serves as the leader, and returns its index.
     pub(super) async fn leader(&self) -> usize {
         let waits = self.nodes.iter().enumerate().filter_map(|(at, node)| {
             let mut leadership = node.as_ref()?.handle.leadership();
@@ -174,7 +174,7 @@ impl Group {
                 at
             }))
         });
-        timeout(LIMIT, futures::future::select_all(waits))
+        timeout(TIMEOUT, futures::future::select_all(waits))
             .await
             .expect("no leader")
             .0
@@ -183,7 +183,7 @@ impl Group {
     /// Waits until the node at `at` is a member that has caught up.
     pub(super) async fn joined(&self, at: usize) {
         let mut phase = self.handle(at).core.phase.subscribe();
-        timeout(LIMIT, phase.wait_for(|phase| *phase == Phase::Member))
+        timeout(TIMEOUT, phase.wait_for(|phase| *phase == Phase::Member))
             .await
             .expect("does not join")
             .unwrap();
@@ -192,14 +192,14 @@ impl Group {
     /// Waits until the node at `at` has applied `index`.
     pub(super) async fn applied(&self, at: usize, index: u64) {
         let handle = self.handle(at).clone();
-        let raft = timeout(LIMIT, async {
+        let raft = timeout(TIMEOUT, async {
             while handle.core.raft.get().is_none() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             handle.core.raft.get().unwrap().clone()
         });
         let raft = raft.await.expect("starts");
-        raft.wait(Some(LIMIT))
+        raft.wait(Some(TIMEOUT))
             .applied_index_at_least(Some(index), "test")
             .await
             .unwrap();
@@ -211,7 +211,7 @@ impl Group {
     }
 
     pub(super) async fn open_session_with(&self, description: &str) -> SessionId {
-        timeout(LIMIT, async {
+        timeout(TIMEOUT, async {
             let client_id = Uuid::random();
             loop {
                 let leader = self.leader().await;
@@ -227,14 +227,14 @@ impl Group {
     }
 }
 
-impl Running {
+impl RunningNode {
     pub(super) fn address(&self) -> String {
         self.handle.core.settings.me.address.clone()
     }
 
     pub(super) async fn stop(self) {
         self.cancel.cancel();
-        timeout(LIMIT, self.serving)
+        timeout(TIMEOUT, self.serving)
             .await
             .expect("connections end")
             .unwrap();
@@ -242,12 +242,12 @@ impl Running {
     }
 }
 
-/// Starts a node that nobody can reach.
-pub(super) async fn start(settings: Settings) -> Result<Node, StartError> {
-    let node = timeout(LIMIT, async {
+/// Starts a node without a listener.
+pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, StartError> {
+    let node = timeout(TIMEOUT, async {
         loop {
-            match Node::start(settings.clone()).await {
-                // Calls of the stopped node may not have ended yet. In a separate process, they would be gone.
+            match RaftNode::start(settings.clone()).await {
+                // Tasks of the stopped node may still hold the directory lock.
                 Err(
                     StartError::DataDir(DataDirError::Locked { .. })
                     | StartError::Store(StoreError::Open { .. }),
@@ -258,10 +258,10 @@ pub(super) async fn start(settings: Settings) -> Result<Node, StartError> {
             }
         }
     });
-    node.await.expect("the old one is gone")
+    node.await.expect("the old node releases the directory")
 }
 
-pub(super) async fn run(settings: Settings, listener: TcpListener) -> Running {
+pub(super) async fn run(settings: RaftSettings, listener: TcpListener) -> RunningNode {
     serve(
         start(settings)
             .await
@@ -270,7 +270,7 @@ pub(super) async fn run(settings: Settings, listener: TcpListener) -> Running {
     )
 }
 
-fn serve(node: Node, listener: TcpListener) -> Running {
+fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
     let router = transport::server().add_service(node.service().into_server());
     let stop = cancel.clone().cancelled_owned();
@@ -281,7 +281,7 @@ fn serve(node: Node, listener: TcpListener) -> Running {
             .await
             .unwrap();
     });
-    Running {
+    RunningNode {
         handle: node.handle(),
         node,
         cancel,
@@ -290,13 +290,13 @@ fn serve(node: Node, listener: TcpListener) -> Running {
 }
 
 /// Starts a node whose address was in use before.
-pub(super) async fn restart(settings: Settings) -> Running {
+pub(super) async fn restart(settings: RaftSettings) -> RunningNode {
     let listener = listen_again(&settings.me.address).await;
     run(settings, listener).await
 }
 
 async fn listen_again(address: &str) -> TcpListener {
-    let listener = timeout(LIMIT, async {
+    let listener = timeout(TIMEOUT, async {
         loop {
             match TcpListener::bind(address).await {
                 Ok(listener) => break listener,
@@ -309,7 +309,7 @@ async fn listen_again(address: &str) -> TcpListener {
 
 /// Opens one session.
 pub(super) async fn open_session(
-    handle: &Handle,
+    handle: &RaftHandle,
     client_id: Uuid,
     description: &str,
 ) -> Result<SessionId, RpcError> {

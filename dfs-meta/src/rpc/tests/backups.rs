@@ -4,13 +4,13 @@ use dfs_common::{ChunkId, InodeId, backup};
 
 use super::cluster::{Client, Cluster};
 use crate::{
-    control::Settings,
+    control::LeaderSettings,
     fsm::{Command, State},
 };
 
 #[tokio::test]
 async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
     let keep = Command::SetTrashRetention {
@@ -32,7 +32,7 @@ async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
     let bytes = cluster.backup().await;
     backup::verify(&bytes[..]).expect("is whole");
     let mut source = &bytes[..];
-    backup::skip_head(&mut source).expect("has a head");
+    backup::skip_header(&mut source).expect("has a head");
     let saved = State::read_snapshot(&mut source).expect("has a state");
 
     client
@@ -45,7 +45,7 @@ async fn what_an_open_file_contains_in_a_backup_is_kept_in_the_trash() {
         .file_id
         .expect("has content");
     assert!(
-        raft.peek(|state| state.trashed(version).is_some()),
+        raft.read_local(|state| state.trashed(version).is_some()),
         "its chunks are deleted"
     );
     cluster.stop().await;

@@ -22,17 +22,17 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, transport::Channel};
 
 use crate::{
-    control::{self, RepairSettings, Settings},
+    control::{self, RepairSettings, LeaderSettings},
     fsm::{self, Command},
-    raft::{self, Member, Node},
+    raft::{self, Member, RaftNode},
 };
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
 
 /// Short timings, so that tests can see what takes minutes in practice. Only silence may be long, because storage
 /// nodes send heartbeats only when a test says so.
-pub(super) fn quick() -> Settings {
-    Settings {
+pub(super) fn quick() -> LeaderSettings {
+    LeaderSettings {
         tick: Duration::from_millis(20),
         heartbeat: Duration::from_millis(200),
         suspect: Duration::from_secs(60),
@@ -40,21 +40,21 @@ pub(super) fn quick() -> Settings {
         session_lease: Duration::from_secs(60),
         renewal: Duration::from_millis(50),
         gc_grace: Duration::from_millis(50),
-        unknown_grace: Duration::from_millis(300),
+        orphan_grace: Duration::from_millis(300),
         trim_grace: Duration::from_millis(50),
         repair: RepairSettings {
-            fresh: Duration::from_millis(100),
+            grace: Duration::from_millis(100),
             lease: Duration::from_millis(400),
             backoff: Duration::from_millis(50),
             ..RepairSettings::default()
         },
-        ..Settings::default()
+        ..LeaderSettings::default()
     }
 }
 
 /// For tests that wait until silent nodes are dead.
-pub(super) fn impatient() -> Settings {
-    Settings {
+pub(super) fn impatient() -> LeaderSettings {
+    LeaderSettings {
         suspect: Duration::from_millis(700),
         dead: Duration::from_millis(1500),
         ..quick()
@@ -63,7 +63,7 @@ pub(super) fn impatient() -> Settings {
 
 /// A running metadata node.
 pub(super) struct Cluster {
-    node: Node,
+    node: RaftNode,
     address: SocketAddr,
     cancel: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
@@ -72,12 +72,12 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) async fn start(settings: Settings) -> Self {
+    pub(super) async fn start(settings: LeaderSettings) -> Self {
         Self::start_from(None, settings).await
     }
 
     /// Restores a backup first, if there is one.
-    pub(super) async fn start_from(backup: Option<&Path>, settings: Settings) -> Self {
+    pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = temp.path().to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -92,19 +92,19 @@ impl Cluster {
                 .await
                 .expect("is restored");
         }
-        let node = Node::start(raft::Settings {
+        let node = RaftNode::start(raft::RaftSettings {
             me: me.clone(),
             peers: vec![me],
             join: Vec::new(),
             data_dir: dir.clone(),
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(400),
-            election_max: Duration::from_millis(800),
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout_min: Duration::from_millis(400),
+            election_timeout_max: Duration::from_millis(800),
             snapshot_threshold: 8192,
-            log_keep: 1000,
-            log_file_bytes: crate::store::journal::FILE_BYTES,
+            log_retain_entries: 1000,
+            log_segment_bytes: crate::store::journal::SEGMENT_BYTES,
             log_bytes_max: raft::LOG_BYTES_MAX,
-            rules: 1,
+            feature_version_max: 1,
             trash_retention: std::time::Duration::ZERO,
             cluster: fsm::Settings {
                 chunk_size: CHUNK_SIZE,
@@ -136,7 +136,7 @@ impl Cluster {
         };
         let handle = cluster.node.handle();
         for _ in 0..12_000 {
-            if handle.read(|state| state.cluster_id().is_some()).await == Ok(true) {
+            if handle.read_linearizable(|state| state.cluster_id().is_some()).await == Ok(true) {
                 return cluster;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -144,7 +144,7 @@ impl Cluster {
         panic!("the cluster is not formed: {:?}", handle.status());
     }
 
-    pub(super) fn raft(&self) -> raft::Handle {
+    pub(super) fn raft(&self) -> raft::RaftHandle {
         self.node.handle()
     }
 
@@ -338,14 +338,14 @@ impl Client {
             length: 100,
             sha256: vec![1; 32].into(),
             replicas: replicas.to_vec(),
-            slots: 1,
+            hole_run: 1,
         };
         let commit = v1::CommitFile {
             file_id: id_bytes(file.as_bytes()),
             size: (chunks.len() as u64 - 1) * u64::from(CHUNK_SIZE) + 100,
             chunks: chunks.iter().map(committed).collect(),
-            set: None,
-            done,
+            attrs: None,
+            release_lease: done,
         };
         self.mutate(mutate_request::Op::CommitFile(commit))
             .await
@@ -404,7 +404,7 @@ pub(super) fn create(name: &str) -> mutate_request::Op {
         uid: 0,
         gid: 0,
         exclusive: true,
-        draw: Bytes::new(),
+        nonce: Bytes::new(),
     })
 }
 

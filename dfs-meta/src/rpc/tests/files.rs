@@ -14,13 +14,13 @@ use super::{
     cluster::{Client, Cluster},
 };
 use crate::{
-    control::{self, Settings},
+    control::{self, LeaderSettings},
     fsm::CommittedChunk,
 };
 
 #[tokio::test]
 async fn a_long_file_does_not_hold_up_the_runtime() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     cluster.add_storage(3).await;
     let mut client = Client::open(&cluster, 1).await;
     let short = client.create("short").await;
@@ -35,7 +35,7 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
         .expect("publishes");
     let service = Service::new(
         cluster.raft(),
-        control::Handle::new(cluster.raft(), Settings::default()),
+        control::Handle::new(cluster.raft(), LeaderSettings::default()),
     );
 
     // While all others have the turns, its layout is not put together.
@@ -90,7 +90,7 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
 
 #[tokio::test]
 async fn a_change_of_a_long_file_is_published_without_the_rest() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     cluster.add_storage(3).await;
     let mut client = Client::open(&cluster, 1).await;
     let file = client.create("f").await;
@@ -108,7 +108,7 @@ async fn a_change_of_a_long_file_is_published_without_the_rest() {
         length: 100,
         sha256: vec![1; 32].into(),
         replicas: vec![1, 2],
-        slots: 1,
+        hole_run: 1,
     };
     let changes = v1::CommitChanges {
         file_id: id_bytes(file.as_bytes()),
@@ -118,8 +118,8 @@ async fn a_change_of_a_long_file_is_published_without_the_rest() {
             index: 500,
             chunk: Some(chunk),
         }],
-        done: false,
-        set: None,
+        release_lease: false,
+        attrs: None,
     };
     client
         .mutate(Op::CommitChanges(changes.clone()))
@@ -149,6 +149,6 @@ async fn a_change_of_a_long_file_is_published_without_the_rest() {
         .mutate(Op::CommitChanges(others))
         .await
         .expect_err("another version is current");
-    assert_eq!(refusal.code, ErrorCode::Stale);
+    assert_eq!(refusal.code, ErrorCode::VersionConflict);
     cluster.stop().await;
 }

@@ -4,7 +4,7 @@ use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1};
 
 use super::cluster::{Client, Cluster};
-use crate::control::Settings;
+use crate::control::LeaderSettings;
 
 fn lock(client: &Client, action: v1::LockAction, exclusive: bool) -> v1::LockRequest {
     let lock = v1::FileLock {
@@ -36,12 +36,12 @@ async fn ask(client: &mut Client, action: v1::LockAction, exclusive: bool) -> Op
 
 #[tokio::test]
 async fn a_lock_is_granted_once_and_waited_for() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut a = Client::open(&cluster, 1).await;
     let mut b = Client::open(&cluster, 2).await;
-    assert_eq!(ask(&mut a, v1::LockAction::Take, true).await, None);
+    assert_eq!(ask(&mut a, v1::LockAction::TryLock, true).await, None);
     assert_eq!(
-        ask(&mut a, v1::LockAction::Take, true).await,
+        ask(&mut a, v1::LockAction::TryLock, true).await,
         None,
         "again is the same"
     );
@@ -57,14 +57,14 @@ async fn a_lock_is_granted_once_and_waited_for() {
     let request = lock(&b, v1::LockAction::Wait, true);
     let mut meta = b.meta.clone();
     let waiting = tokio::spawn(async move { meta.lock(request).await });
-    assert_eq!(ask(&mut a, v1::LockAction::GiveUp, true).await, None);
+    assert_eq!(ask(&mut a, v1::LockAction::Unlock, true).await, None);
     let granted = waiting
         .await
         .expect("does not panic")
         .expect("is answered")
         .into_inner();
     assert_eq!(granted.conflict, None);
-    assert!(ask(&mut a, v1::LockAction::Take, false).await.is_some());
+    assert!(ask(&mut a, v1::LockAction::TryLock, false).await.is_some());
     // Locks end with their session.
     b.meta
         .close_session(v1::CloseSessionRequest {
@@ -72,15 +72,15 @@ async fn a_lock_is_granted_once_and_waited_for() {
         })
         .await
         .expect("closes");
-    assert_eq!(ask(&mut a, v1::LockAction::Take, false).await, None);
+    assert_eq!(ask(&mut a, v1::LockAction::TryLock, false).await, None);
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn bad_requests_are_refused() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut client = Client::open(&cluster, 1).await;
-    let good = lock(&client, v1::LockAction::Take, true);
+    let good = lock(&client, v1::LockAction::TryLock, true);
     let mut backwards = good;
     backwards.lock.as_mut().expect("is there").start = 100;
     for (request, code) in [

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{Cluster, code};
-use crate::control::Settings;
+use crate::control::LeaderSettings;
 
 /// A metadata node that waits to be added, but takes no entries.
 struct Stuck;
@@ -58,7 +58,7 @@ impl RaftService for Stuck {
 
 #[tokio::test]
 async fn a_node_whose_addition_was_interrupted_can_be_removed() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let router = transport::server().add_service(RaftServiceServer::new(Stuck));

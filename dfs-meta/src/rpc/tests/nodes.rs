@@ -12,7 +12,7 @@ use dfs_proto::{
 use tonic::transport::Channel;
 
 use super::cluster::{Client, Cluster, code, impatient, quick, unlink};
-use crate::control::{RepairSettings, Settings};
+use crate::control::{RepairSettings, LeaderSettings};
 
 mod arriving;
 mod leaving;
@@ -30,7 +30,7 @@ struct Storage {
     used_bytes: u64,
     held: BTreeSet<ChunkId>,
     deleted: Vec<Bytes>,
-    page: Option<v1::InventoryPage>,
+    page: Option<v1::ChunkReportPage>,
     /// Copies that it has read for the leader and found intact.
     confirmed: Vec<Bytes>,
     /// How many copies the leader has asked it to read.
@@ -38,11 +38,11 @@ struct Storage {
     /// Copies that turn out to be bad when it reads them.
     bad: BTreeSet<ChunkId>,
     /// Bad copies that it has quarantined.
-    quarantined: Vec<v1::QuarantinedCopy>,
+    quarantined: Vec<v1::QuarantinedReplica>,
     /// Copies that it was asked to read but does not have, if `tells_missing` is set.
     removed: Vec<Bytes>,
     tells_missing: bool,
-    notices: Vec<v1::DiskNotice>,
+    notices: Vec<v1::DiskEvent>,
     /// Whether its disk is reported as failed.
     has_failed: bool,
     scrub_order: u64,
@@ -105,8 +105,8 @@ impl Storage {
             .node_id;
     }
 
-    fn held_chunk(chunk: &ChunkId) -> v1::HeldChunk {
-        v1::HeldChunk {
+    fn held_chunk(chunk: &ChunkId) -> v1::ChunkEntry {
+        v1::ChunkEntry {
             chunk_id: id_bytes(chunk.as_bytes()),
             file_id: vec![7; 16].into(),
             length: 100,
@@ -139,7 +139,7 @@ impl Storage {
             self.held.remove(&chunk);
             let reason = "block 3 does not match".into();
             let disk = format!("/disk-{}", self.number);
-            self.quarantined.push(v1::QuarantinedCopy {
+            self.quarantined.push(v1::QuarantinedReplica {
                 chunk_id: id.clone(),
                 reason,
                 disk,
@@ -167,13 +167,13 @@ impl Storage {
             capacity_bytes: CAPACITY,
             used_bytes: self.used_bytes,
             deleted: std::mem::take(&mut self.deleted),
-            inventory: self.page.take(),
-            inventory_seq: 9,
-            confirmed: std::mem::take(&mut self.confirmed),
+            full_report: self.page.take(),
+            report_seq: 9,
+            verified: std::mem::take(&mut self.confirmed),
             quarantined: std::mem::take(&mut self.quarantined),
             removed: std::mem::take(&mut self.removed),
-            notices: std::mem::take(&mut self.notices),
-            scrub_order: self.scrub_order,
+            disk_events: std::mem::take(&mut self.notices),
+            applied_scrub_command: self.scrub_order,
             disks: vec![self.disk()],
             ..Default::default()
         };
@@ -188,10 +188,10 @@ impl Storage {
             self.deleted.push(id.clone());
         }
         self.jobs.extend(answer.repair.clone());
-        self.asked += answer.confirm.len();
-        self.scrub_order = answer.scrub.map_or(self.scrub_order, |order| order.number);
-        answer.confirm.iter().for_each(|id| self.read(id));
-        if let Some(asked) = &answer.inventory {
+        self.asked += answer.verify.len();
+        self.scrub_order = answer.scrub.map_or(self.scrub_order, |order| order.seq);
+        answer.verify.iter().for_each(|id| self.read(id));
+        if let Some(asked) = &answer.full_report {
             let after = chunk_id(&asked.after).ok();
             let rest: Vec<_> = self
                 .held
@@ -204,11 +204,11 @@ impl Storage {
                 .map(|c| Self::held_chunk(c))
                 .collect();
             let last = rest.len() <= asked.limit as usize;
-            self.page = Some(v1::InventoryPage {
+            self.page = Some(v1::ChunkReportPage {
                 after: asked.after.clone(),
                 chunks,
                 last,
-                run: asked.run,
+                report_id: asked.report_id,
             });
         }
         answer
@@ -260,7 +260,7 @@ impl Nodes {
                         target: job.target,
                         ..Default::default()
                     }],
-                    arrived_bytes: 0,
+                    in_flight_bytes: 0,
                 };
                 self.0[i]
                     .meta
@@ -515,7 +515,7 @@ async fn a_copy_that_is_lost_before_it_is_looked_up_again_is_not_recorded_then()
         incarnation: first.incarnation,
         capacity_bytes: CAPACITY,
         added: vec![Storage::held_chunk(&chunk)],
-        inventory_seq: 8,
+        report_seq: 8,
         ..Default::default()
     };
     first.meta.heartbeat(report).await.expect("is taken");
@@ -804,39 +804,39 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
     let cluster = Cluster::start(quick()).await;
     let mut admin = cluster.admin();
     let mut nodes = Nodes::start(&cluster, 2).await;
-    let verb = v1::ScrubVerb::Start.into();
-    let unknown = v1::OrderScrubRequest {
-        verb,
+    let verb = v1::ScrubAction::Start.into();
+    let unknown = v1::ControlScrubRequest {
+        action: verb,
         node_ids: vec![99],
     };
-    assert_eq!(code(admin.order_scrub(unknown).await), ErrorCode::NotFound);
+    assert_eq!(code(admin.control_scrub(unknown).await), ErrorCode::NotFound);
     assert_eq!(
-        code(admin.order_scrub(v1::OrderScrubRequest::default()).await),
+        code(admin.control_scrub(v1::ControlScrubRequest::default()).await),
         ErrorCode::InvalidArgument
     );
     let second = nodes.0[1].id;
-    let one = v1::OrderScrubRequest {
-        verb,
+    let one = v1::ControlScrubRequest {
+        action: verb,
         node_ids: vec![second],
     };
-    let given = admin.order_scrub(one).await.expect("is taken").into_inner();
+    let given = admin.control_scrub(one).await.expect("is taken").into_inner();
     assert_eq!(given.node_ids, [second]);
     assert!(nodes.0[0].beat().await.scrub.is_none());
     let order = nodes.0[1].beat().await.scrub.expect("told");
-    assert_eq!((order.number, order.verb), (given.number, verb));
+    assert_eq!((order.seq, order.action), (given.seq, verb));
     assert!(nodes.0[1].beat().await.scrub.is_none(), "it has taken it");
     let pass = v1::ScrubPass {
         started_ns: 1,
         ended_ns: 7_000_000_001,
         chunks: 5,
         bytes: 6,
-        bad: 1,
+        corrupt: 1,
     };
-    let what = Some(v1::disk_notice::What::Pass(pass));
-    let notice = v1::DiskNotice {
+    let what = Some(v1::disk_notice::Kind::ScrubPass(pass));
+    let notice = v1::DiskEvent {
         disk_id: vec![2; 16].into(),
         disk: "/disk-2".into(),
-        what,
+        kind: what,
     };
     for _ in 0..2 {
         nodes.0[1].notices.push(notice.clone());
@@ -852,7 +852,7 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
         .iter()
         .find(|node| node.node_id == second)
         .expect("listed");
-    assert_eq!((node.order_taken, node.disks.len()), (given.number, 1));
+    assert_eq!((node.applied_command, node.disks.len()), (given.seq, 1));
     for _ in 0..100 {
         if !events(&cluster, "scrub-pass").await.is_empty() {
             break;
@@ -867,8 +867,8 @@ async fn orders_about_scrubs_ride_on_heartbeats_and_passes_are_told() {
 
 #[tokio::test]
 async fn the_inventory_corrects_the_record_and_unknown_chunks_are_deleted() {
-    let cluster = Cluster::start(Settings {
-        unknown_max: 10,
+    let cluster = Cluster::start(LeaderSettings {
+        orphans_max: 10,
         ..quick()
     })
     .await;
@@ -1069,7 +1069,7 @@ async fn a_repair_that_finds_no_room_says_so() {
     full.register().await;
     nodes.0.push(full);
     let no_room =
-        |status: &v1::ClusterStatusResponse| status.repair.is_some_and(|repair| repair.no_room);
+        |status: &v1::ClusterStatusResponse| status.repair.is_some_and(|repair| repair.out_of_space);
     nodes.until(&cluster, &[], no_room).await;
     assert_eq!(
         cluster
@@ -1105,7 +1105,7 @@ async fn the_administrator_sees_and_steers_repair() {
     let waits = |answer: &v1::RepairQueueResponse| answer.chunks[0].wait();
     assert!(matches!(
         waits(&answer),
-        v1::RepairWait::Fresh | v1::RepairWait::NoTarget
+        v1::RepairWait::Grace | v1::RepairWait::NoTarget
     ));
     let now = v1::RepairNowRequest {
         chunk_ids: vec![id_bytes(chunk.as_bytes())],
@@ -1149,7 +1149,7 @@ async fn the_administrator_sees_and_steers_repair() {
         .expect("answers")
         .into_inner();
     let progress = status.progress.expect("told");
-    assert_eq!((progress.lacking_copies, progress.lacking_bytes), (1, 100));
+    assert_eq!((progress.missing_replicas, progress.missing_bytes), (1, 100));
     let free = v1::SetRepairLimitsRequest {
         bytes_per_s: Some(0),
         ..Default::default()
@@ -1158,7 +1158,7 @@ async fn the_administrator_sees_and_steers_repair() {
     let answer = admin.repair_now(now).await.expect("answers").into_inner();
     assert_eq!(
         (answer.chunks[0].wait(), answer.chunks[0].target),
-        (v1::RepairWait::InWork, nodes.0[2].id)
+        (v1::RepairWait::Running, nodes.0[2].id)
     );
     // The job fails, and the cause is remembered.
     while nodes.0.iter().all(|node| node.jobs.is_empty()) {
@@ -1180,7 +1180,7 @@ async fn the_administrator_sees_and_steers_repair() {
     let report = v1::ReportRepairResultRequest {
         node_id: source.id,
         outcomes: vec![outcome],
-        arrived_bytes: 0,
+        in_flight_bytes: 0,
     };
     client
         .meta

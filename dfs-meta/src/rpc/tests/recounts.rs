@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use dfs_common::{ChunkId, NodeId, node::Health};
+use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
 
 use super::cluster::{Client, Cluster};
 use crate::{
-    control::Settings,
+    control::LeaderSettings,
     fsm::{Command, State, check::check},
 };
 
 #[tokio::test]
 async fn the_leader_goes_on_until_all_copies_are_recounted() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let raft = cluster.raft();
     cluster.add_storage(3).await;
     let mut client = Client::open(&cluster, 1).await;
@@ -23,8 +23,8 @@ async fn the_leader_goes_on_until_all_copies_are_recounted() {
     let mut newest_event = raft.newest_event();
     let dies = Command::SetNodeHealth {
         node: NodeId(1),
-        health: Health::Dead,
-        from: Health::Alive,
+        health: NodeLiveness::Dead,
+        from: NodeLiveness::Alive,
     };
     let wants_fewer = Command::SetReplication {
         replication: 2,
@@ -37,7 +37,7 @@ async fn the_leader_goes_on_until_all_copies_are_recounted() {
             .expect("is possible");
         let recounted = async {
             // The end of a recount is an event.
-            while raft.peek(State::is_recounting) {
+            while raft.read_local(State::is_recounting) {
                 newest_event.changed().await.expect("the node runs");
             }
         };
@@ -45,10 +45,10 @@ async fn the_leader_goes_on_until_all_copies_are_recounted() {
             .await
             .expect("it ends");
         assert_eq!(
-            raft.peek(|state| state.counters().under_replicated),
+            raft.read_local(|state| state.counters().under_replicated),
             lacking
         );
-        assert_eq!(raft.peek(check), Ok(()));
+        assert_eq!(raft.read_local(check), Ok(()));
     }
     cluster.stop().await;
 }

@@ -7,11 +7,11 @@ use dfs_proto::{
 };
 
 use super::cluster::{CHUNK_SIZE, Client, Cluster, code, create, quick, unlink};
-use crate::control::Settings;
+use crate::control::LeaderSettings;
 
 #[tokio::test]
 async fn a_repeated_sequence_number_has_its_effect_once() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut client = Client::open(&cluster, 1).await;
     let first = client.send(1, create("f")).await.expect("creates");
     let again = client.send(1, create("f")).await.expect("is remembered");
@@ -60,7 +60,7 @@ async fn a_repeated_sequence_number_has_its_effect_once() {
 
 #[tokio::test]
 async fn others_see_a_file_when_it_is_published() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut a = Client::open(&cluster, 1).await;
     let mut b = Client::open(&cluster, 2).await;
     let file = a.create("f").await;
@@ -88,7 +88,7 @@ async fn others_see_a_file_when_it_is_published() {
     let commit = v1::CommitFile {
         file_id: id_bytes(file.as_bytes()),
         size: 0,
-        done: true,
+        release_lease: true,
         ..Default::default()
     };
     a.mutate(Op::CommitFile(commit))
@@ -133,7 +133,7 @@ async fn others_see_a_file_when_it_is_published() {
 
 #[tokio::test]
 async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut a = Client::open(&cluster, 1).await;
     let dir = v1::Mkdir {
         parent: InodeId::ROOT.0,
@@ -158,7 +158,7 @@ async fn answers_tell_the_attributes_of_the_directory_that_was_changed() {
     let created = a.mutate(Op::Create(create)).await.expect("creates");
     let commit = v1::CommitFile {
         file_id: created.file_id.clone(),
-        done: true,
+        release_lease: true,
         ..Default::default()
     };
     let first = generation_told(&mut a, created).await;
@@ -199,7 +199,7 @@ async fn generation_told(client: &mut Client, answer: v1::MutateResponse) -> u64
 
 #[tokio::test]
 async fn a_session_that_is_not_renewed_ends_with_its_reservations() {
-    let settings = Settings {
+    let settings = LeaderSettings {
         session_lease: std::time::Duration::from_millis(300),
         ..quick()
     };
@@ -241,7 +241,7 @@ async fn renewals_tell_whether_the_leader_knows_all_pins() {
 
 #[tokio::test]
 async fn malformed_requests_are_refused() {
-    let cluster = Cluster::start(Settings::default()).await;
+    let cluster = Cluster::start(LeaderSettings::default()).await;
     let mut a = Client::open(&cluster, 1).await;
     let mut meta = cluster.meta();
     assert_eq!(
@@ -259,7 +259,7 @@ async fn malformed_requests_are_refused() {
     let gone = v1::GetFileRequest {
         by: Some(By::FileId(vec![1; 16].into())),
     };
-    assert_eq!(code(meta.get_file(gone).await), ErrorCode::Stale);
+    assert_eq!(code(meta.get_file(gone).await), ErrorCode::VersionDeleted);
     let unknown = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(ChunkId([1; 32]).as_bytes())],
     };

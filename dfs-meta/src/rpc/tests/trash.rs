@@ -69,12 +69,12 @@ async fn content_in_the_trash_does_not_age_when_a_clock_is_corrected() {
         })
         .await;
     };
-    let kept = || raft.peek(|state: &State| state.trash_by_age().count());
+    let kept = || raft.read_local(|state: &State| state.trash_by_age().count());
     // The clock was two days behind.
     pass(MINUTE * 60 * 48).await;
     let until_ns = raft.now_ns() - 12 * 3_600_000_000_000;
     let filter = Some(v1::TrashFilter {
-        whole: true,
+        subtree: true,
         until_ns,
         ..Default::default()
     });

@@ -1,35 +1,37 @@
-//! The format of the journal's files.
+//! The format of WAL segments.
 //!
-//! A file begins with [`MAGIC`], its number (u64) and the CRC32C of both (u32). A record consists of its kind (u8), an
-//! index (u64), the length of its value (u32), a CRC32C (u32), and the value. The CRC32C covers the number of the file,
-//! the fields before it, and the value. Everything is little endian. The last record is followed by zeros, which are
-//! not a valid kind, or by nothing.
+//! A segment begins with [`MAGIC`], its number (u64) and the CRC32C of both (u32). A record
+//! consists of its kind (u8), an index (u64), the length of its value (u32), a CRC32C (u32), and
+//! the value. The CRC32C covers the segment number, the preceding fields and the value. All
+//! integers are little-endian. The last record is followed by zeros, which are not a valid kind, or
+//! by the end of the file.
 
 use dfs_common::checksum::crc32c_of;
 
-/// First bytes of each file; the last one is the version of the format. The head is the same in all versions.
+/// First bytes of each segment; the last byte is the format version. The header layout is the same
+/// in all versions.
 const MAGIC: [u8; 8] = *b"dfsraft\x01";
 /// Bytes before the first record.
-pub(super) const FILE_HEAD_BYTES: usize = 20;
+pub(super) const SEGMENT_HEADER_BYTES: usize = 20;
 /// Bytes before a value.
-pub(super) const HEAD_BYTES: usize = 17;
+pub(super) const RECORD_HEADER_BYTES: usize = 17;
 
-/// The kind of a record. A new kind needs a new version of the format: those who do not know it would take it for the
-/// end of the log.
+/// The kind of a record. A new kind requires a new format version, because older readers would
+/// treat it as the end of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum RecordKind {
     /// The entry with this index.
     Entry = 1,
-    /// Entries from this index on are void.
+    /// Entries from this index on are discarded.
     Truncated = 2,
     Vote = 3,
-    /// The position up to which entries are committed.
+    /// The committed log id.
     Committed = 4,
-    /// Entries up to this index are no longer needed.
+    /// Entries up to this index are purged.
     Purged = 5,
 }
 
-impl Kind {
+impl RecordKind {
     fn of(byte: u8) -> Option<Self> {
         [
             Self::Entry,
@@ -46,16 +48,16 @@ impl Kind {
 /// A record in the bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
-    pub(super) kind: Kind,
+    pub(super) kind: RecordKind,
     pub(super) index: u64,
     /// Offset of the value in the file.
     pub(super) at: usize,
     pub(super) value: &'a [u8],
 }
 
-/// The first bytes of the file `number`.
-pub(super) fn file_head(number: u64) -> [u8; FILE_HEAD_BYTES] {
-    let mut head = [0; FILE_HEAD_BYTES];
+/// Encodes the header of segment `number`.
+pub(super) fn segment_header(number: u64) -> [u8; SEGMENT_HEADER_BYTES] {
+    let mut head = [0; SEGMENT_HEADER_BYTES];
     head[..8].copy_from_slice(&MAGIC);
     head[8..16].copy_from_slice(&number.to_le_bytes());
     let sum = crc32c_of(&[&head[..16]]);
@@ -63,30 +65,30 @@ pub(super) fn file_head(number: u64) -> [u8; FILE_HEAD_BYTES] {
     head
 }
 
-/// The version of the format, if these are the bytes of a file of another one with an intact head.
+/// Returns the format version if `bytes` starts with an intact header of another version.
 pub(super) fn other_version(bytes: &[u8]) -> Option<u8> {
-    let (head, sum) = bytes.get(..FILE_HEAD_BYTES)?.split_at(16);
+    let (head, sum) = bytes.get(..SEGMENT_HEADER_BYTES)?.split_at(16);
     let is_intact = head.starts_with(&MAGIC[..7]) && sum == crc32c_of(&[head]).to_le_bytes();
     Some(head[7]).filter(|version| is_intact && *version != MAGIC[7])
 }
 
-/// Appends a record of the file `number` to `bytes`. Values are shorter than 4 GiB, because they were received in
-/// messages.
-pub(super) fn push(bytes: &mut Vec<u8>, number: u64, kind: Kind, index: u64, value: &[u8]) {
+/// Appends a record of segment `number` to `bytes`. Values are bounded by the RPC message size, far
+/// below 4 GiB.
+pub(super) fn push(bytes: &mut Vec<u8>, number: u64, kind: RecordKind, index: u64, value: &[u8]) {
     let length = u32::try_from(value.len()).expect("a value is shorter than 4 GiB");
     bytes.extend_from_slice(&head(number, kind, index, length, value));
     bytes.extend_from_slice(value);
 }
 
-/// The bytes before a value.
+/// Encodes a record header.
 pub(super) fn head(
     number: u64,
-    kind: Kind,
+    kind: RecordKind,
     index: u64,
     length: u32,
     value: &[u8],
-) -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
+) -> [u8; RECORD_HEADER_BYTES] {
+    let mut head = [0; RECORD_HEADER_BYTES];
     head[0] = kind as u8;
     head[1..9].copy_from_slice(&index.to_le_bytes());
     head[9..13].copy_from_slice(&length.to_le_bytes());
@@ -104,12 +106,12 @@ pub(super) struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Returns `None` if these are not the bytes of the file `number`.
+    /// Returns `None` if `bytes` does not start with the header of segment `number`.
     pub(super) fn of(bytes: &'a [u8], number: u64) -> Option<Self> {
-        (bytes.get(..FILE_HEAD_BYTES)? == file_head(number)).then_some(Self {
+        (bytes.get(..SEGMENT_HEADER_BYTES)? == segment_header(number)).then_some(Self {
             bytes,
             number,
-            end: FILE_HEAD_BYTES,
+            end: SEGMENT_HEADER_BYTES,
         })
     }
 }
@@ -118,11 +120,11 @@ impl<'a> Iterator for Records<'a> {
     type Item = Record<'a>;
 
     fn next(&mut self) -> Option<Record<'a>> {
-        let found: &[u8; HEAD_BYTES] = self.bytes.get(self.end..)?.first_chunk()?;
-        let kind = Kind::of(found[0])?;
+        let found: &[u8; RECORD_HEADER_BYTES] = self.bytes.get(self.end..)?.first_chunk()?;
+        let kind = RecordKind::of(found[0])?;
         let index = u64::from_le_bytes(*found[1..].first_chunk()?);
         let length = u32::from_le_bytes(*found[9..].first_chunk()?);
-        let at = self.end + HEAD_BYTES;
+        let at = self.end + RECORD_HEADER_BYTES;
         let value = self
             .bytes
             .get(at..at.checked_add(usize::try_from(length).ok()?)?)?;
@@ -144,21 +146,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_changed_bit_and_every_cut_ends_the_records_there() {
-        let mut bytes = file_head(7).to_vec();
+    fn bit_flip_or_truncation_ends_iteration() {
+        let mut bytes = segment_header(7).to_vec();
         let mut ends = vec![bytes.len()];
         for (kind, index, value) in [
-            (Kind::Entry, 1, &b"one"[..]),
-            (Kind::Truncated, 1, b""),
-            (Kind::Vote, 0, b"vote"),
-            (Kind::Entry, 9, b""),
+            (RecordKind::Entry, 1, &b"one"[..]),
+            (RecordKind::Truncated, 1, b""),
+            (RecordKind::Vote, 0, b"vote"),
+            (RecordKind::Entry, 9, b""),
         ] {
             push(&mut bytes, 7, kind, index, value);
             ends.push(bytes.len());
         }
         let count = |bytes: &[u8]| Records::of(bytes, 7).map(Iterator::count);
         assert_eq!(count(&bytes), Some(4));
-        assert!(Records::of(&bytes, 8).is_none(), "another file's");
+        assert!(Records::of(&bytes, 8).is_none(), "header of another segment");
         for at in 0..bytes.len() {
             let whole = ends.iter().filter(|end| **end <= at).count().checked_sub(1);
             for bit in 0..8 {
@@ -169,12 +171,12 @@ mod tests {
             assert_eq!(count(&bytes[..at]), whole, "cut at {at}");
         }
         bytes.extend_from_slice(&[0; 100]);
-        assert_eq!(count(&bytes), Some(4), "zeros are no record");
+        assert_eq!(count(&bytes), Some(4), "zeros are not a record");
     }
 
     #[test]
-    fn the_head_of_another_version_is_known_unless_it_is_damaged() {
-        let mut bytes = file_head(7);
+    fn intact_header_of_other_version_is_detected() {
+        let mut bytes = segment_header(7);
         assert_eq!(other_version(&bytes), None);
         bytes[7] = 2;
         assert_eq!(other_version(&bytes), None, "its checksum does not match");
@@ -185,9 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_another_file_is_none() {
-        let mut bytes = file_head(7).to_vec();
-        push(&mut bytes, 6, Kind::Entry, 1, b"left over");
+    fn record_of_other_segment_is_invalid() {
+        let mut bytes = segment_header(7).to_vec();
+        push(&mut bytes, 6, RecordKind::Entry, 1, b"left over");
         assert_eq!(Records::of(&bytes, 7).map(Iterator::count), Some(0));
     }
 }

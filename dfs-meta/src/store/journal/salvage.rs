@@ -1,9 +1,10 @@
-//! What a rescue can still use of a damaged log. Nothing is written.
+//! Read-only recovery of a corrupt log, for `dfs-meta rescue`.
 //!
-//! After damage, the rest of a file is unknown, but the next file can be read again. So each damage divides the log into
-//! parts. Entries that seem to follow one another across such a gap may not belong together, because a record in the gap
-//! may have replaced some of them. So only one part is used: the last one that continues from the state. If the state
-//! covers everything up to the gap, nothing is lost.
+//! Corruption makes the rest of a segment unreadable, but the next segment can be read again, so
+//! each corruption splits the log into runs. Entries that look consecutive across such a gap may
+//! not belong together, because a truncation in the gap may have replaced some of them. Only one
+//! run is therefore used: the last one that continues from the snapshot. If the snapshot covers
+//! everything up to the gap, nothing is lost.
 
 use std::{
     collections::BTreeMap,
@@ -12,37 +13,37 @@ use std::{
     sync::Arc,
 };
 
-use super::{Contents, Extent, Replay, numbers, read_entry};
+use super::{WalContents, RecordLocation, Replay, segment_numbers, read_entry};
 use crate::{
     raft::types::{Entry, LogId, Vote},
-    store::{StoreError, mark::Mark},
+    store::{StoreError, watermark::WatermarkFile},
 };
 
-/// Most encoded bytes of the entries that are read at once, unless a single one is larger.
+/// Maximum encoded size of the entries read at once, unless a single entry is larger.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
-/// The usable rest of a log.
-pub(crate) struct Salvage {
+/// The recoverable part of a log.
+pub(crate) struct SalvagedLog {
     root: PathBuf,
-    entries: BTreeMap<u64, Extent>,
+    entries: BTreeMap<u64, RecordLocation>,
     files: BTreeMap<u64, Arc<File>>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    /// What is damaged, in words.
+    /// One description per corrupt part.
     pub(crate) damage: Vec<String>,
-    /// First and last of the entries that the log once had, but that cannot be used.
+    /// First and last index of the entries that are lost.
     pub(crate) lost: Option<(u64, u64)>,
 }
 
-impl Salvage {
-    /// Reads the log in `root`. The state has all entries before `next`. Blocks on the disk.
+impl SalvagedLog {
+    /// Reads the log in `root`. The snapshot covers all entries before `next`. Blocks on the disk.
     ///
     /// # Errors
-    /// The log is not damaged, but was written by another version.
+    /// The log is intact but was written by another version.
     pub(crate) fn open(root: &Path, next: u64) -> Result<Self, StoreError> {
         let is_there = root.try_exists().map_err(StoreError::io(root))?;
-        let files = if is_there { numbers(root)? } else { Vec::new() };
+        let files = if is_there { segment_numbers(root)? } else { Vec::new() };
         let mut replay = Replay::of(root);
         let mut parts = Vec::new();
         let mut damage = Vec::new();
@@ -69,7 +70,7 @@ impl Salvage {
                 parts.push(std::mem::take(&mut replay.index.entries));
             }
         }
-        let Contents {
+        let WalContents {
             vote,
             committed,
             purged,
@@ -77,7 +78,7 @@ impl Salvage {
         } = replay.contents()?;
         parts.push(replay.index.entries);
         let marked = if is_there {
-            Mark::open(root).map(|mark| mark.noted().next)
+            WatermarkFile::open(root).map(|mark| mark.current().next)
         } else {
             Ok(0)
         };
@@ -112,7 +113,7 @@ impl Salvage {
         })
     }
 
-    /// The usable entries from `next` on, or the first of them if there are many.
+    /// Returns the next batch of recoverable entries, starting at `next`.
     pub(crate) fn read(&self, next: u64) -> Result<Vec<Entry>, StoreError> {
         let mut bytes = 0;
         let some = self.entries.range(next..).take_while(|(_, extent)| {
@@ -127,8 +128,8 @@ impl Salvage {
     }
 }
 
-/// The entries from `next` on, without a gap, in the last part that has or precedes it.
-fn usable(parts: Vec<BTreeMap<u64, Extent>>, next: u64) -> BTreeMap<u64, Extent> {
+/// Returns the contiguous entries from `next` on in the last run that starts at or before `next`.
+fn usable(parts: Vec<BTreeMap<u64, RecordLocation>>, next: u64) -> BTreeMap<u64, RecordLocation> {
     let mut end = u64::MAX;
     for mut part in parts.into_iter().rev() {
         let Some(first) = part.first_key_value().map(|(first, _)| *first) else {
@@ -140,7 +141,7 @@ fn usable(parts: Vec<BTreeMap<u64, Extent>>, next: u64) -> BTreeMap<u64, Extent>
                 .zip(found.keys())
                 .find(|(expected, index)| expected != *index)
                 .map(|(gap, _)| gap);
-            // What a later part begins with has replaced what was here.
+            // A later run has overwritten everything from its first index on.
             found.split_off(&gap.unwrap_or(end).min(end));
             return found;
         }
@@ -154,13 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_that_were_replaced_after_the_damage_are_not_used() {
-        let part = |indexes: std::ops::Range<u64>| -> BTreeMap<u64, Extent> {
+    fn entries_overwritten_after_corruption_are_not_used() {
+        let part = |indexes: std::ops::Range<u64>| -> BTreeMap<u64, RecordLocation> {
             indexes
                 .map(|index| {
                     (
                         index,
-                        Extent {
+                        RecordLocation {
                             file: 1,
                             at: 0,
                             length: 0,

@@ -1,4 +1,4 @@
-//! The journal, with power failures at any byte.
+//! Tests of the WAL, with power failures at any byte.
 
 use std::error::Error;
 
@@ -24,35 +24,35 @@ fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
     (index, record(&entry))
 }
 
-fn open(dir: &Path) -> Outcome<Journal> {
-    Ok(Journal::open(dir, SMALL)?.0)
+fn open(dir: &Path) -> Outcome<Wal> {
+    Ok(Wal::open(dir, SMALL)?.0)
 }
 
 /// Puts and flushes the first `count` entries, one by one.
-fn fill(journal: &Journal, count: u64) -> Outcome {
+fn fill(wal: &Wal, count: u64) -> Outcome {
     for index in 0..count {
-        journal.put_entries(&[entry(1, index)])?;
-        journal.flush()?;
+        wal.put_entries(&[entry(1, index)])?;
+        wal.flush()?;
     }
     Ok(())
 }
 
-/// The contents of a journal: term and index of each entry, vote, committed and purged position.
+/// The contents of a WAL: term and index of each entry, vote, committed and purged log id.
 type Summary = (Vec<(u64, u64)>, Option<Vote>, Option<LogId>, Option<LogId>);
 
 fn summary(dir: &Path) -> Outcome<Summary> {
-    let (journal, contents) = Journal::open(dir, SMALL)?;
+    let (wal, contents) = Wal::open(dir, SMALL)?;
     let entries: Vec<(u64, u64)> = contents
         .entries
         .iter()
         .map(|(id, _)| (id.leader_id.term, id.index))
         .collect();
-    let read = journal.read(0, u64::MAX)?;
+    let read = wal.read(0, u64::MAX)?;
     let read: Vec<(u64, u64)> = read
         .iter()
         .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
         .collect();
-    assert_eq!(read, entries, "what can be read is what was found");
+    assert_eq!(read, entries, "the index matches the readable entries");
     Ok((entries, contents.vote, contents.committed, contents.purged))
 }
 
@@ -87,7 +87,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The expected contents of a journal.
+/// The expected contents of a WAL.
 #[derive(Clone, Default, Debug, PartialEq)]
 struct Model {
     first: u64,
@@ -103,20 +103,20 @@ impl Model {
         self.first + self.terms.len() as u64
     }
 
-    fn apply(&mut self, step: &Step, journal: &Journal) -> Outcome {
+    fn apply(&mut self, step: &Step, wal: &Wal) -> Outcome {
         match step {
             Step::Append(count) => {
                 let entries: Vec<_> = (self.next()..self.next() + count)
                     .map(|index| entry(self.term, index))
                     .collect();
-                journal.put_entries(&entries)?;
+                wal.put_entries(&entries)?;
                 self.terms
                     .extend(std::iter::repeat_n(self.term, entries.len()));
             }
             Step::Truncate(count) => {
                 let left = self.terms.len().saturating_sub(usize::try_from(*count)?);
                 self.terms.truncate(left);
-                journal.truncate(self.next());
+                wal.truncate(self.next());
                 self.term += 1;
             }
             Step::Purge(count) => {
@@ -127,18 +127,18 @@ impl Model {
                 self.terms.drain(..usize::try_from(count)?);
                 self.first += count;
                 self.purged = Some(id(1, upto));
-                journal.purge(upto, record(&id(1, upto)));
+                wal.purge(upto, record(&id(1, upto)));
             }
             Step::Vote => {
                 self.term += 1;
                 let vote = Vote::new(self.term, 1);
                 self.vote = Some(vote);
-                journal.put_vote(record(&vote));
+                wal.put_vote(record(&vote));
             }
             Step::Committed => {
                 let committed = id(self.term, self.next());
                 self.committed = Some(committed);
-                journal.put_committed(record(&committed));
+                wal.put_committed(record(&committed));
             }
             Step::Reopen => {}
         }
@@ -154,10 +154,10 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The last flush is cut short at any byte, or loses any block. Then the journal has its contents from before,
-    /// possibly with the first of the last changes, and continues from there.
+    /// The last flush is torn at any byte or loses any block. The WAL must keep its earlier
+    /// contents, possibly with a prefix of the last changes, and accept new writes.
     #[test]
-    fn a_power_failure_takes_nothing_that_was_flushed(
+    fn power_failure_loses_nothing_flushed(
         steps in prop::collection::vec(step(), 1..40),
         last in prop::collection::vec(step(), 1..6),
         cut in any::<prop::sample::Index>(),
@@ -175,39 +175,38 @@ fn power_fails(
     hole: prop::sample::Index,
 ) -> Outcome {
     let dir = tempfile::tempdir()?;
-    let mut journal = open(dir.path())?;
+    let mut wal = open(dir.path())?;
     let mut model = Model::default();
     for step in steps {
-        model.apply(step, &journal)?;
-        journal.flush()?;
+        model.apply(step, &wal)?;
+        wal.flush()?;
         if matches!(step, Step::Reopen) {
-            drop(journal);
+            drop(wal);
             assert_eq!(summary(dir.path())?, model.summary());
-            journal = open(dir.path())?;
+            wal = open(dir.path())?;
         }
     }
     let (path, end) = {
-        let tail = journal.tail();
+        let tail = wal.tail();
         (path_of(dir.path(), tail.number), usize::try_from(tail.end)?)
     };
-    // Each of the last changes may be there, but only together with all changes before it. Each entry is a separate
-    // record.
+    // Any prefix of the last changes may survive. Each entry is a separate record.
     let single = |step: &Step| match step {
         Step::Append(count) => vec![Step::Append(1); usize::try_from(*count).expect("it is small")],
         step => vec![step.clone()],
     };
     let mut possible = vec![model.summary()];
     for step in last.iter().flat_map(single) {
-        model.apply(&step, &journal)?;
+        model.apply(&step, &wal)?;
         possible.push(model.summary());
     }
     let unwritten = {
-        let tail = &mut *journal.tail();
+        let tail = &mut *wal.tail();
         let length = tail.unwritten.len();
         tail.write(SMALL)?;
         length
     };
-    drop(journal);
+    drop(wal);
     assert_eq!(summary(dir.path())?, model.summary());
     if unwritten == 0 {
         return Ok(());
@@ -222,11 +221,11 @@ fn power_fails(
     let found = summary(dir.path())?;
     assert!(possible.contains(&found), "{found:?}");
     // Records after the hole must not reappear when the hole is filled.
-    let journal = open(dir.path())?;
+    let wal = open(dir.path())?;
     let vote = Vote::new(1000, 1);
-    journal.put_vote(record(&vote));
-    journal.flush()?;
-    drop(journal);
+    wal.put_vote(record(&vote));
+    wal.flush()?;
+    drop(wal);
     assert_eq!(
         summary(dir.path())?,
         (found.0, Some(vote), found.2, found.3)
@@ -235,12 +234,12 @@ fn power_fails(
 }
 
 #[test]
-fn damage_in_a_sealed_file_is_refused_and_a_missing_file_is_named() -> Outcome {
+fn corrupt_or_missing_sealed_segment_is_reported() -> Outcome {
     let dir = tempfile::tempdir()?;
     fill(&open(dir.path())?, 300)?;
     assert!(names(dir.path())?.len() > 3, "{:?}", names(dir.path())?);
     let refused = || {
-        Journal::open(dir.path(), FILE_BYTES)
+        Wal::open(dir.path(), SEGMENT_BYTES)
             .err()
             .expect("refused")
             .to_string()
@@ -271,15 +270,15 @@ fn damage_in_a_sealed_file_is_refused_and_a_missing_file_is_named() -> Outcome {
 }
 
 #[test]
-fn damage_that_comes_later_is_found_by_the_reader() -> Outcome {
+fn corruption_after_open_is_detected_on_read() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let journal = open(dir.path())?;
-    journal.put_entries(&[entry(1, 0), entry(1, 1)])?;
-    journal.flush()?;
-    let at = journal.index().entries[&1].at;
-    journal.tail().file.write_all_at(b"!", at + 2)?;
-    assert_eq!(journal.read(0, 1)?.len(), 1);
-    let error = journal.read(0, 2).expect_err("it is damaged").to_string();
+    let wal = open(dir.path())?;
+    wal.put_entries(&[entry(1, 0), entry(1, 1)])?;
+    wal.flush()?;
+    let at = wal.index().entries[&1].at;
+    wal.tail().file.write_all_at(b"!", at + 2)?;
+    assert_eq!(wal.read(0, 1)?.len(), 1);
+    let error = wal.read(0, 2).expect_err("it is damaged").to_string();
     assert!(
         error.contains("entry 1") && error.contains("journal-0000000001"),
         "{error}"
@@ -288,28 +287,28 @@ fn damage_that_comes_later_is_found_by_the_reader() -> Outcome {
 }
 
 #[test]
-fn what_is_purged_gives_its_files_back_also_after_a_crash() -> Outcome {
+fn purged_segments_are_deleted_after_crash() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let journal = open(dir.path())?;
-    journal.put_vote(record(&Vote::new(7, 1)));
-    fill(&journal, 500)?;
+    let wal = open(dir.path())?;
+    wal.put_vote(record(&Vote::new(7, 1)));
+    fill(&wal, 500)?;
     let before = names(dir.path())?.len();
     assert!(before > 5);
-    journal.purge(300, record(&id(1, 300)));
-    // The record of the purge is on disk, but the crash happens before a file is removed.
-    journal.tail().write(SMALL)?;
-    drop(journal);
+    wal.purge(300, record(&id(1, 300)));
+    // The purge record is on disk, but the crash happens before a segment is deleted.
+    wal.tail().write(SMALL)?;
+    drop(wal);
     assert_eq!(names(dir.path())?.len(), before);
-    let journal = open(dir.path())?;
-    journal.flush()?;
+    let wal = open(dir.path())?;
+    wal.flush()?;
     let left = names(dir.path())?.len();
     assert!(left < before / 2 + 2, "{left} of {before}");
     let size = names(dir.path())?
         .iter()
         .map(|name| Ok(fs::metadata(dir.path().join(name))?.len()))
         .sum::<io::Result<u64>>()?;
-    assert_eq!(journal.size_bytes(), size);
-    drop(journal);
+    assert_eq!(wal.size_bytes(), size);
+    drop(wal);
     let (entries, vote, _, purged) = summary(dir.path())?;
     assert_eq!(
         entries,
@@ -320,24 +319,24 @@ fn what_is_purged_gives_its_files_back_also_after_a_crash() -> Outcome {
 }
 
 #[test]
-fn a_purged_file_that_is_gone_does_not_keep_the_others() -> Outcome {
+fn missing_purged_segment_does_not_block_deletion() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let journal = open(dir.path())?;
-    fill(&journal, 500)?;
+    let wal = open(dir.path())?;
+    fill(&wal, 500)?;
     // As if its directory could not be synced after it was removed.
     fs::remove_file(path_of(dir.path(), 1))?;
-    journal.purge(300, record(&id(1, 300)));
-    journal.flush()?;
-    let needed = journal.index().entries[&301].file;
-    assert!(needed > 2, "there were others");
+    wal.purge(300, record(&id(1, 300)));
+    wal.flush()?;
+    let needed = wal.index().entries[&301].file;
+    assert!(needed > 2, "several segments were purged");
     assert!(!path_of(dir.path(), needed - 1).exists() && path_of(dir.path(), needed).exists());
-    drop(journal);
+    drop(wal);
     assert_eq!(summary(dir.path())?.0.len(), 199);
     Ok(())
 }
 
 #[test]
-fn a_file_that_was_to_appear_is_forgotten_after_a_crash() -> Outcome {
+fn temporary_segment_is_deleted_on_open() -> Outcome {
     let dir = tempfile::tempdir()?;
     drop(open(dir.path())?);
     fs::write(dir.path().join("journal-0000000002.tmp"), "half")?;
@@ -349,11 +348,11 @@ fn a_file_that_was_to_appear_is_forgotten_after_a_crash() -> Outcome {
 #[test]
 fn most_flushes_change_neither_size_nor_extents_of_the_file() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (journal, _) = Journal::open(dir.path(), FILE_BYTES)?;
+    let (wal, _) = Wal::open(dir.path(), SEGMENT_BYTES)?;
     let mut lengths = std::collections::BTreeSet::new();
     for index in 0..1000 {
-        journal.put_entries(&[entry(1, index)])?;
-        journal.flush()?;
+        wal.put_entries(&[entry(1, index)])?;
+        wal.flush()?;
         lengths.insert(fs::metadata(path_of(dir.path(), 1))?.len());
     }
     assert_eq!(lengths.len(), 1, "{lengths:?}");
@@ -361,20 +360,20 @@ fn most_flushes_change_neither_size_nor_extents_of_the_file() -> Outcome {
 }
 
 #[test]
-fn a_damaged_file_costs_nothing_if_the_state_covers_it() -> Outcome {
+fn salvage_loses_nothing_if_snapshot_covers_corruption() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let journal = open(dir.path())?;
-    fill(&journal, 100)?;
-    let next_file = journal
+    let wal = open(dir.path())?;
+    fill(&wal, 100)?;
+    let next_file = wal
         .index()
         .entries
         .iter()
         .find(|(_, place)| place.file > 1)
         .map(|(index, _)| *index);
     let second = next_file.ok_or("there is one file only")?;
-    drop(journal);
+    drop(wal);
     let salvaged = |next: u64| -> Outcome<_> {
-        let found = Salvage::open(dir.path(), next)?;
+        let found = SalvagedLog::open(dir.path(), next)?;
         let indexes: Vec<u64> = found
             .read(next)?
             .iter()
@@ -385,7 +384,7 @@ fn a_damaged_file_costs_nothing_if_the_state_covers_it() -> Outcome {
     assert_eq!(salvaged(0)?, ((0..100).collect(), None, 0));
     let path = path_of(dir.path(), 1);
     let good = fs::read(&path)?;
-    // A step that meets every part of a record.
+    // This stride hits every field of a record.
     for at in (0..good.len()).step_by(53) {
         let mut bad = good.clone();
         bad[at] ^= 1;

@@ -1,4 +1,4 @@
-//! `dev down`: stops all processes. A process is stopped before those that it depends on.
+//! `dev down`: stops all processes, in reverse dependency order.
 
 use std::{
     fs,
@@ -9,57 +9,53 @@ use std::{
 use dfs_common::mount_table::Mount;
 
 use super::{
-    Where,
-    home::Home,
+    ClusterDirArgs,
+    layout::ClusterDir,
     launch::MOUNT_TIMEOUT,
     mounts,
-    plan::{Name, Plan},
-    process::{Running, Signal},
-    status::Report,
+    spec::{ProcessName, ClusterSpec},
+    process::{RunningProcess, Signal},
+    status::DevStatus,
 };
-use crate::{context::Context, failure::Failure, output::Output};
+use crate::{context::Context, error::CliError, output::Output, text::counted};
 
 /// How long a process may take to exit cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a killed process may take to disappear. Only an uninterruptible disk wait takes longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn run(context: &Context, place: &Where) -> Result<(), Failure> {
-    let home = Home::open(&place.dir)?;
+pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
+    let home = ClusterDir::open(&place.dir)?;
     let _lock = home.lock(context.out)?;
-    let (home, plan) = Home::with_plan(home.dir())?;
+    let (home, plan) = ClusterDir::open_existing(home.dir())?;
     let mut ended = 0;
-    for group in [vec![Name::Mount], plan.storages(), plan.metas()] {
+    for group in [vec![ProcessName::Mount], plan.storages(), plan.metas()] {
         let group: Vec<_> = group.into_iter().filter(|name| plan.has(*name)).collect();
-        ended += end(&home, &plan, &group, context.out)?;
+        ended += stop_all(&home, &plan, &group, context.out)?;
     }
     if context.out.json {
-        return context.out.value(&Report::new(context, &home, &plan)?);
+        return context.out.print_json(&DevStatus::new(context, &home, &plan)?);
     }
     match ended {
         _ if context.out.quiet => Ok(()),
-        0 => context.out.line("nothing was running"),
-        1 => context.out.line(format!(
-            "ended 1 process; the data stays in {}",
-            home.dir().display()
-        )),
+        0 => context.out.line("no process was running"),
         n => context.out.line(format!(
-            "ended {n} processes; the data stays in {}",
+            "stopped {}; the data is kept in {}", counted(n, "process"),
             home.dir().display()
         )),
     }
 }
 
 /// Terminates the processes concurrently and kills those that do not exit in time. Returns how many were running.
-pub(super) fn end(home: &Home, plan: &Plan, names: &[Name], out: Output) -> Result<u64, Failure> {
-    let all = |name: &Name| plan.identity(*name, home).find_all(&home.pid_file(*name));
-    let found: Vec<(Name, Vec<Running>)> = names.iter().map(|name| (*name, all(name))).collect();
+pub(super) fn stop_all(home: &ClusterDir, plan: &ClusterSpec, names: &[ProcessName], out: Output) -> Result<u64, CliError> {
+    let all = |name: &ProcessName| plan.matcher(*name, home).find_all(&home.pid_file(*name));
+    let found: Vec<(ProcessName, Vec<RunningProcess>)> = names.iter().map(|name| (*name, all(name))).collect();
     for (name, running) in &found {
         // For a mount, the first process is the supervisor, which stops the serving process itself.
         running
             .first()
             .map_or(Ok(()), |first| send(*name, first, Signal::Terminate))?;
-        // A frozen process handles the signal only after it is resumed.
+        // A paused process handles the signal only after it is resumed.
         running
             .iter()
             .try_for_each(|running| send(*name, running, Signal::Resume))?;
@@ -71,7 +67,7 @@ pub(super) fn end(home: &Home, plan: &Plan, names: &[Name], out: Output) -> Resu
     {
         if !running.wait_gone(deadline) {
             out.warn(format!(
-                "{name} (pid {}) did not end within {} s: killed",
+                "{name} (pid {}) did not exit within {} s and was killed",
                 running.pid,
                 STOP_TIMEOUT.as_secs()
             ));
@@ -81,7 +77,7 @@ pub(super) fn end(home: &Home, plan: &Plan, names: &[Name], out: Output) -> Resu
     for name in names {
         drop(fs::remove_file(home.pid_file(*name)));
     }
-    if names.contains(&Name::Mount) {
+    if names.contains(&ProcessName::Mount) {
         unmount(plan)?;
     }
     Ok(found
@@ -91,22 +87,22 @@ pub(super) fn end(home: &Home, plan: &Plan, names: &[Name], out: Output) -> Resu
 }
 
 /// Kills a process and waits until it is gone.
-pub(super) fn kill(name: Name, running: &Running) -> Result<(), Failure> {
+pub(super) fn kill(name: ProcessName, running: &RunningProcess) -> Result<(), CliError> {
     send(name, running, Signal::Kill)?;
     if running.wait_gone(Instant::now() + KILL_TIMEOUT) {
         return Ok(());
     }
-    Err(Failure::local(format!(
-        "{name} (pid {}) does not end although it was killed",
+    Err(CliError::local(format!(
+        "cannot kill {name} (pid {}): it does not exit after SIGKILL",
         running.pid
     ))
-    .hint("it waits for a disk or a file system; see /proc/PID/wchan"))
+    .hint("it is blocked on a disk or a file system; see /proc/PID/wchan"))
 }
 
-pub(super) fn send(name: Name, running: &Running, signal: Signal) -> Result<(), Failure> {
+pub(super) fn send(name: ProcessName, running: &RunningProcess, signal: Signal) -> Result<(), CliError> {
     let sent = running.signal(signal);
     sent.map_err(|error| {
-        Failure::io(
+        CliError::io(
             format!("cannot signal {name} (pid {})", running.pid),
             &error,
         )
@@ -114,17 +110,17 @@ pub(super) fn send(name: Name, running: &Running, signal: Signal) -> Result<(), 
 }
 
 /// Removes a mount that its process left behind.
-fn unmount(plan: &Plan) -> Result<(), Failure> {
+fn unmount(plan: &ClusterSpec) -> Result<(), CliError> {
     let Some(point) = &plan.mount else {
         return Ok(());
     };
     let point = Path::new(point);
     let left =
-        mounts::at(point).map_err(|error| Failure::io("cannot read the mount table", &error))?;
+        mounts::at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
     // Another cluster may have been mounted there in the meantime.
     if left.last().is_some_and(Mount::is_dfs) && mounts::is_dead(point, MOUNT_TIMEOUT) {
         mounts::detach(point)
-            .map_err(|error| Failure::io(format!("cannot unmount {}", point.display()), &error))?;
+            .map_err(|error| CliError::io(format!("cannot unmount {}", point.display()), &error))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Starts processes and waits until they serve. If that fails, stops those that it started.
+//! Starts processes, waits until they are ready, and rolls back on failure.
 
 use std::{
     fs, io,
@@ -10,49 +10,49 @@ use std::{
 use dfs_common::mount_table::Mount;
 
 use super::{
-    home::{Home, Programs},
+    layout::{ClusterDir, Executables},
     mounts,
-    plan::{Name, Plan},
-    ports::{self, Reserved},
+    spec::{ProcessName, ClusterSpec},
+    ports::{self, ReservedPort},
     probe::{Probe, is_alive},
-    process::{self, Signal, Started},
+    process::{self, Signal, ChildProcess},
 };
-use crate::{context::Context, exit::Exit, failure::Failure, output::Output};
+use crate::{context::Context, exit::ExitStatus, error::CliError, output::Output};
 
 /// Interval between checks whether the processes are ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a mount may take to answer.
+/// How long a mount may take to respond.
 pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Last lines of the log to show when a process failed.
 const TAIL_LINES: usize = 20;
-/// Longest time that a process may take to exit after a failed start.
+/// How long a process may take to exit during a rollback.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Without a leader, a storage node counts as started once it has answered for this long.
+/// Without a leader, a storage node counts as started once it has been responding for this long.
 const LEADERLESS_TIME: Duration = Duration::from_secs(3);
 
-/// A start in progress.
-pub(super) struct Launch<'a> {
+/// Tracks the processes started by one command.
+pub(super) struct Launcher<'a> {
     context: &'a Context,
-    home: &'a Home,
-    programs: Programs,
-    started: Vec<(Name, Started)>,
+    home: &'a ClusterDir,
+    programs: Executables,
+    started: Vec<(ProcessName, ChildProcess)>,
     deadline: Instant,
 }
 
-impl<'a> Launch<'a> {
-    /// Prepares a start that must complete within `patience`.
+impl<'a> Launcher<'a> {
+    /// Creates a launcher whose processes must be ready within `timeout`.
     pub(super) fn new(
         context: &'a Context,
-        home: &'a Home,
-        programs: Programs,
-        patience: Duration,
+        home: &'a ClusterDir,
+        programs: Executables,
+        timeout: Duration,
     ) -> Self {
         Self {
             context,
             home,
             programs,
             started: vec![],
-            deadline: Instant::now() + patience,
+            deadline: Instant::now() + timeout,
         }
     }
 
@@ -60,28 +60,28 @@ impl<'a> Launch<'a> {
         self.context.out
     }
 
-    /// Whether this start launched the process.
-    pub(super) fn began(&self, name: Name) -> bool {
+    /// Whether this launcher started the process.
+    pub(super) fn has_started(&self, name: ProcessName) -> bool {
         self.started.iter().any(|(started, _)| *started == name)
     }
 
     /// Starts the process if it is not running, and resumes it if it is paused.
-    pub(super) fn ensure(&mut self, plan: &Plan, name: Name) -> Result<(), Failure> {
+    pub(super) fn ensure(&mut self, plan: &ClusterSpec, name: ProcessName) -> Result<(), CliError> {
         let running = plan
-            .identity(name, self.home)
+            .matcher(name, self.home)
             .find_all(&self.home.pid_file(name));
         if !running.is_empty() {
             if running.iter().any(|running| running.paused) {
                 self.out()
-                    .note(format!("{name} was paused and is running again"));
+                    .note(format!("{name} was paused and has been resumed"));
             }
             for paused in running.iter().filter(|running| running.paused) {
                 let resumed = paused.signal(Signal::Resume);
-                resumed.map_err(|error| Failure::io(format!("cannot resume {name}"), &error))?;
+                resumed.map_err(|error| CliError::io(format!("cannot resume {name}"), &error))?;
             }
             return Ok(());
         }
-        if name == Name::Mount {
+        if name == ProcessName::Mount {
             clear_mount_point(plan, self.out())?;
         }
         let program = plan.program(name, self.home, self.programs.executable(name)?);
@@ -91,7 +91,7 @@ impl<'a> Launch<'a> {
         let message = || format!("cannot start {name} ({})", program.executable.display());
         self.started.push((
             name,
-            started.map_err(|error| Failure::io(message(), &error))?,
+            started.map_err(|error| CliError::io(message(), &error))?,
         ));
         Ok(())
     }
@@ -108,22 +108,22 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// Polls `ready` until it returns true. `what` is the beginning of the error message, such as
-    /// `mount did not answer`.
-    fn until(
+    /// Polls `ready` until it returns true. `what` starts the error message, for example `mount did
+    /// not respond`.
+    fn wait_until(
         &mut self,
         what: &str,
         mut ready: impl FnMut(Duration) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let begin = Instant::now();
         loop {
             let is_ready = ready(begin.elapsed());
-            // A process that must not run here, for example because its node was removed, may still answer before it
-            // ends.
+            // A process that is about to exit, for example because its node was removed, may
+            // respond first.
             for (name, started) in &mut self.started {
-                if let Some(ended) = started.ended() {
+                if let Some(ended) = started.exit_status() {
                     return Err(failed(
-                        format!("{name} ended at once ({ended})"),
+                        format!("{name} exited during startup ({ended})"),
                         *name,
                         started,
                     ));
@@ -133,7 +133,7 @@ impl<'a> Launch<'a> {
                 return Ok(());
             }
             if Instant::now() >= self.deadline {
-                let message = format!("{what} within the time given");
+                let message = format!("{what} before the timeout");
                 let waited_for = what.split(' ').next().unwrap_or_default();
                 let started = self
                     .started
@@ -141,25 +141,25 @@ impl<'a> Launch<'a> {
                     .find(|(name, _)| name.to_string() == waited_for);
                 let mut failure = match started.or(self.started.last()) {
                     Some((name, started)) => failed(message, *name, started),
-                    None => Failure::local(message),
+                    None => CliError::local(message),
                 };
-                failure.exit = Exit::Unreachable;
+                failure.exit = ExitStatus::Unreachable;
                 return Err(failure);
             }
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until every metadata node in `names` answers and knows a leader.
-    pub(super) fn until_metas_serve(
+    /// Waits until every metadata node in `names` responds and knows a leader.
+    pub(super) fn wait_for_leader(
         &mut self,
-        plan: &Plan,
+        plan: &ClusterSpec,
         probe: &Probe<'_>,
-        names: &[Name],
-    ) -> Result<(), Failure> {
+        names: &[ProcessName],
+    ) -> Result<(), CliError> {
         for name in names {
             let address = plan.address(*name).unwrap_or_default();
-            self.until(&format!("{name} did not find a leader"), |_| {
+            self.wait_until(&format!("{name} did not find a leader"), |_| {
                 probe
                     .meta(&address)
                     .is_some_and(|status| !status.leader.is_empty())
@@ -168,31 +168,31 @@ impl<'a> Launch<'a> {
         Ok(())
     }
 
-    /// Waits until the metadata node answers, regardless of the others.
-    pub(super) fn until_meta_answers(
+    /// Waits until the metadata node responds, with or without a leader.
+    pub(super) fn wait_for_meta_node(
         &mut self,
-        plan: &Plan,
+        plan: &ClusterSpec,
         probe: &Probe<'_>,
-        name: Name,
-    ) -> Result<(), Failure> {
+        name: ProcessName,
+    ) -> Result<(), CliError> {
         let address = plan.address(name).unwrap_or_default();
-        self.until(&format!("{name} did not answer"), |_| {
+        self.wait_until(&format!("{name} did not respond"), |_| {
             probe.meta(&address).is_some()
         })
     }
 
-    /// Waits until the storage nodes answer and the leader counts them as alive.
-    pub(super) fn until_storages_serve(
+    /// Waits until the storage nodes respond and the leader considers them alive.
+    pub(super) fn wait_for_storage_nodes(
         &mut self,
-        plan: &Plan,
+        plan: &ClusterSpec,
         probe: &Probe<'_>,
-        names: &[Name],
+        names: &[ProcessName],
         leader_needed: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         for name in names {
             let address = plan.address(*name).unwrap_or_default();
             let mut leaderless = false;
-            self.until(&format!("{name} did not come alive"), |elapsed| {
+            self.wait_until(&format!("{name} did not register with the leader"), |elapsed| {
                 if probe.storage(&address).is_none() {
                     return false;
                 }
@@ -206,20 +206,20 @@ impl<'a> Launch<'a> {
             })?;
             if leaderless {
                 self.out()
-                    .note(format!("{name} answers, but no metadata leader does"));
+                    .note(format!("{name} is running, but there is no metadata leader"));
             }
         }
         Ok(())
     }
 
-    /// Waits until the mount is in the kernel's mount table and answers.
-    pub(super) fn until_mount_answers(&mut self, plan: &Plan) -> Result<(), Failure> {
+    /// Waits until the mount is in the kernel's mount table and responds.
+    pub(super) fn wait_for_mount(&mut self, plan: &ClusterSpec) -> Result<(), CliError> {
         let Some(point) = plan.mount.clone() else {
             return Ok(());
         };
         let point = Path::new(&point);
-        self.until("mount did not answer", |_| {
-            is_mounted(point) && mounts::answers(point, MOUNT_TIMEOUT)
+        self.wait_until("mount did not respond", |_| {
+            is_mounted(point) && mounts::responds(point, MOUNT_TIMEOUT)
         })
     }
 }
@@ -229,15 +229,15 @@ pub(super) fn is_mounted(point: &Path) -> bool {
     mounts::at(point).is_ok_and(|mounts| mounts.last().is_some_and(Mount::is_dfs))
 }
 
-fn failed(message: String, name: Name, started: &Started) -> Failure {
+fn failed(message: String, name: ProcessName, started: &ChildProcess) -> CliError {
     let tail = started.log_tail(TAIL_LINES);
     let log = started.log.display();
     let tail = if tail.is_empty() {
         format!("it wrote nothing to {log}")
     } else {
-        format!("end of {log} ({name}):\n  {}", tail.join("\n  "))
+        format!("last lines of {log} ({name}):\n  {}", tail.join("\n  "))
     };
-    Failure::local(format!("{message}; {tail}"))
+    CliError::local(format!("{message}; {tail}"))
 }
 
 /// Assigns a new port to each stopped storage node whose port was taken by another process. Metadata nodes cannot
@@ -245,31 +245,31 @@ fn failed(message: String, name: Name, started: &Started) -> Failure {
 ///
 /// Returns the ports of all processes that will be started, reserved against other dfsctl processes.
 pub(super) fn check_ports(
-    plan: &mut Plan,
-    home: &Home,
-    names: &[Name],
+    plan: &mut ClusterSpec,
+    home: &ClusterDir,
+    names: &[ProcessName],
     out: Output,
-) -> Result<Vec<Reserved>, Failure> {
+) -> Result<Vec<ReservedPort>, CliError> {
     let mut reserved = vec![];
     for name in names {
         let Some(port) = plan.port(*name) else {
             continue;
         };
         if plan
-            .identity(*name, home)
+            .matcher(*name, home)
             .find(&home.pid_file(*name))
             .is_some()
         {
             continue;
         }
-        if let Some(own) = Reserved::take(port) {
+        if let Some(own) = ReservedPort::take(port) {
             reserved.push(own);
             continue;
         }
-        let Name::Storage(n) = *name else {
-            return Err(Failure::local(format!("port {port} of {name} is used by another process")).hint(format!(
-                "the addresses of metadata nodes belong to the cluster and cannot change: find the other process with \
-                     `ss -ltnp 'sport = :{port}'`, end it, and try again"
+        let ProcessName::Storage(n) = *name else {
+            return Err(CliError::local(format!("cannot start {name}: port {port} is in use")).hint(format!(
+                "the port of a metadata node cannot change; find the other process with `ss \
+                 -ltnp 'sport = :{port}'`, stop it, and try again"
             )));
         };
         let taken: Vec<u16> = plan
@@ -279,10 +279,10 @@ pub(super) fn check_ports(
             .copied()
             .collect();
         let fresh = ports::choose(1, &taken)
-            .map_err(|error| Failure::io("cannot choose a port", &error))?;
+            .map_err(|error| CliError::io("cannot choose a port", &error))?;
         for fresh in fresh {
             out.warn(format!(
-                "port {port} of {name} is used by another process: it moves to port {}",
+                "port {port} is in use, so {name} moves to port {}",
                 fresh.port()
             ));
             if let Some(slot) = plan.storage_ports.get_mut((n - 1) as usize) {
@@ -295,26 +295,26 @@ pub(super) fn check_ports(
 }
 
 /// Creates the mount point and removes dead mounts from it.
-fn clear_mount_point(plan: &Plan, out: Output) -> Result<(), Failure> {
+fn clear_mount_point(plan: &ClusterSpec, out: Output) -> Result<(), CliError> {
     let Some(point) = &plan.mount else {
         return Ok(());
     };
     let point = Path::new(point);
     let shown = point.display();
     let table =
-        mounts::at(point).map_err(|error| Failure::io("cannot read the mount table", &error))?;
+        mounts::at(point).map_err(|error| CliError::io("cannot read the mount table", &error))?;
     if let Some(other) = table.last() {
         if !other.is_dfs() {
-            return Err(Failure::local(format!(
+            return Err(CliError::local(format!(
                 "{shown} has another file system mounted ({})",
                 other.kind
             ))
-            .hint(format!("umount {shown}, or name another --mount")));
+            .hint(format!("run `umount {shown}`, or choose another --mount")));
         }
         if !mounts::is_dead(point, MOUNT_TIMEOUT) {
             return Err(
-                Failure::local(format!("another cluster is mounted at {shown}")).hint(format!(
-                    "name another --mount, or unmount it with `umount {shown}`"
+                CliError::local(format!("another cluster is mounted at {shown}")).hint(format!(
+                    "run `umount {shown}`, or choose another --mount"
                 )),
             );
         }
@@ -324,7 +324,7 @@ fn clear_mount_point(plan: &Plan, out: Output) -> Result<(), Failure> {
             && mounts::is_dead(point, MOUNT_TIMEOUT)
         {
             mounts::detach(point).map_err(|error| {
-                Failure::io(
+                CliError::io(
                     format!("cannot unmount {shown}, whose process has died"),
                     &error,
                 )
@@ -333,11 +333,11 @@ fn clear_mount_point(plan: &Plan, out: Output) -> Result<(), Failure> {
         }
     }
     match fs::create_dir_all(point) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(Failure::io(
-            format!("cannot make the mount point {shown}"),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(CliError::io(
+            format!("cannot create the mount point {shown}"),
             &error,
         )),
-        _ if !point.is_dir() => Err(Failure::usage(format!("{shown} is not a directory"))),
+        _ if !point.is_dir() => Err(CliError::usage(format!("{shown} is not a directory"))),
         _ => Ok(()),
     }
 }

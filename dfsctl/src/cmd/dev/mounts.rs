@@ -27,7 +27,7 @@ pub(super) fn at(point: &Path) -> io::Result<Vec<Mount>> {
         .collect())
 }
 
-/// Detaches a mount immediately, even if programs have files open in it.
+/// Detaches a mount immediately, even if processes have files open in it.
 ///
 /// # Errors
 /// Both the system call and `fusermount3` failed.
@@ -54,34 +54,34 @@ pub(super) fn detach(point: &Path) -> io::Result<()> {
     Err(error)
 }
 
-/// Whether the file system at `point` answers within `patience`.
-pub(super) fn answers(point: &Path, patience: Duration) -> bool {
-    ask(point, patience, |point| fs::metadata(point).is_ok())
+/// Whether the file system at `point` responds within `timeout`.
+pub(super) fn responds(point: &Path, timeout: Duration) -> bool {
+    run_with_timeout(point, timeout, |point| fs::metadata(point).is_ok())
 }
 
-/// Whether the mount at `point` has no process any more. Returns `false` if the mount does not answer within
-/// `patience`, because its process may still exist.
-pub(super) fn is_dead(point: &Path, patience: Duration) -> bool {
-    ask(point, patience, |point| {
+/// Whether the process of the mount at `point` has exited. Returns `false` if the mount does not
+/// respond within `timeout`, because its process may still exist.
+pub(super) fn is_dead(point: &Path, timeout: Duration) -> bool {
+    run_with_timeout(point, timeout, |point| {
         let Ok(point) = CString::new(point.as_os_str().as_bytes()) else {
             return false;
         };
         let mut space = std::mem::MaybeUninit::<libc::statfs>::uninit();
-        // The kernel never answers statfs from its cache, as it may do for stat.
-        // SAFETY: the path is valid and NUL-terminated, and the buffer for the result, which is not read, is large
-        // enough.
+        // Unlike stat, statfs is never served from the kernel's cache.
+        // SAFETY: the path is valid and NUL-terminated, and the result buffer, which is not read,
+        // is large enough.
         let failed = unsafe { libc::statfs(point.as_ptr(), space.as_mut_ptr()) } != 0;
         failed && io::Error::last_os_error().raw_os_error() == Some(libc::ENOTCONN)
     })
 }
 
-/// Runs `question` in a thread, because it may block forever. Returns `false` if there is no answer within `patience`.
-fn ask(point: &Path, patience: Duration, question: fn(&Path) -> bool) -> bool {
+/// Runs `check` in a thread, because it may block forever. Returns `false` after `timeout`.
+fn run_with_timeout(point: &Path, timeout: Duration, request: fn(&Path) -> bool) -> bool {
     let (sender, receiver) = mpsc::channel();
     let point = point.to_owned();
     // The thread may hang in the kernel, so it is not joined. It ends with the process.
-    thread::spawn(move || sender.send(question(&point)));
-    receiver.recv_timeout(patience).unwrap_or(false)
+    thread::spawn(move || sender.send(request(&point)));
+    receiver.recv_timeout(timeout).unwrap_or(false)
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn the_root_is_mounted() {
         assert!(!at(Path::new("/")).expect("reads").is_empty());
-        assert!(answers(Path::new("/"), Duration::from_secs(5)));
+        assert!(responds(Path::new("/"), Duration::from_secs(5)));
         assert!(!is_dead(Path::new("/"), Duration::from_secs(5)));
     }
 }

@@ -18,8 +18,9 @@ use rand::Rng;
 
 /// Lowest port to choose; those below are left to well-known services.
 const PORT_MIN: u16 = 10_240;
-/// Random draws before giving up. With 22,000 candidates, a few are enough even on a crowded machine.
-const DRAWS_MAX: usize = 10_000;
+/// Maximum number of random attempts. With 22,000 candidates, a few are enough even on a busy
+/// machine.
+const ATTEMPTS_MAX: usize = 10_000;
 
 /// A free port, reserved against other dfsctl processes as long as this value lives.
 ///
@@ -27,18 +28,18 @@ const DRAWS_MAX: usize = 10_000;
 /// prevent this, the port is reserved with an abstract socket whose name contains the port number. Like the port, the
 /// socket belongs to the network namespace; it leaves no file and disappears with the process.
 #[derive(Debug)]
-pub(super) struct Reserved {
+pub(super) struct ReservedPort {
     port: u16,
-    _mark: UnixListener,
+    _socket: UnixListener,
 }
 
-impl Reserved {
+impl ReservedPort {
     /// Reserves `port`. Returns `None` if a process listens on it or another dfsctl has reserved it.
     pub(super) fn take(port: u16) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("dfsctl-dev-port-{port}")).ok()?;
         let mark = UnixListener::bind_addr(&name).ok()?;
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
-        Some(Self { port, _mark: mark })
+        Some(Self { port, _socket: mark })
     }
 
     pub(super) fn port(&self) -> u16 {
@@ -50,17 +51,17 @@ impl Reserved {
 ///
 /// # Errors
 /// Not enough free ports were found.
-pub(super) fn choose(count: usize, taken: &[u16]) -> io::Result<Vec<Reserved>> {
+pub(super) fn choose(count: usize, taken: &[u16]) -> io::Result<Vec<ReservedPort>> {
     let range = candidates();
     let mut rng = rand::rng();
     let mut chosen = Vec::with_capacity(count);
-    for _ in 0..DRAWS_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         if chosen.len() == count {
             return Ok(chosen);
         }
         let port = rng.random_range(range.clone());
         if !taken.contains(&port) {
-            chosen.extend(Reserved::take(port));
+            chosen.extend(ReservedPort::take(port));
         }
     }
     Err(io::Error::new(
@@ -99,13 +100,13 @@ mod tests {
         let first: Vec<u16> = choose(20, &[])
             .expect("free ports")
             .iter()
-            .map(Reserved::port)
+            .map(ReservedPort::port)
             .collect();
         let second = choose(20, &first).expect("free ports");
         let all: BTreeSet<_> = first
             .iter()
             .copied()
-            .chain(second.iter().map(Reserved::port))
+            .chain(second.iter().map(ReservedPort::port))
             .collect();
         assert_eq!(all.len(), 40);
     }
@@ -114,13 +115,13 @@ mod tests {
     fn a_port_is_reserved_while_the_value_lives() {
         let port = choose(1, &[]).expect("free port").remove(0);
         let number = port.port();
-        assert!(Reserved::take(number).is_none());
+        assert!(ReservedPort::take(number).is_none());
         drop(port);
-        assert!(Reserved::take(number).is_some());
+        assert!(ReservedPort::take(number).is_some());
     }
 
     #[test]
-    fn outgoing_ports_are_left_alone() {
+    fn ephemeral_ports_are_avoided() {
         assert_eq!(range_below("32768\t60999\n"), PORT_MIN..32_768);
         assert_eq!(range_below("1024 65535"), PORT_MIN..u16::MAX);
         assert_eq!(range_below(""), PORT_MIN..32_768);
@@ -129,6 +130,6 @@ mod tests {
     #[test]
     fn a_bound_port_is_not_free() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
-        assert!(Reserved::take(listener.local_addr().expect("bound").port()).is_none());
+        assert!(ReservedPort::take(listener.local_addr().expect("bound").port()).is_none());
     }
 }

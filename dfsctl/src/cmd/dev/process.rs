@@ -19,23 +19,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::home::Program;
+use super::layout::CommandLine;
 
 /// Interval between checks whether a process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Most bytes of a log to read in order to show its last lines.
+/// Maximum number of bytes read from the end of a log.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// How to recognize a process of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Identity {
+pub(super) struct ProcessMatcher {
     /// Consecutive arguments of its command line.
     pub(super) arguments: Vec<OsString>,
 }
 
 /// A running process of the cluster.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningProcess {
     pub(super) pid: i32,
     /// Whether it is stopped by SIGSTOP.
     pub(super) paused: bool,
@@ -45,13 +45,13 @@ pub(super) struct Running {
 /// A signal that dfsctl sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Signal {
-    /// Exit cleanly.
+    /// SIGTERM.
     Terminate,
-    /// Exit immediately.
+    /// SIGKILL.
     Kill,
-    /// Freeze.
+    /// SIGSTOP.
     Pause,
-    /// Continue.
+    /// SIGCONT.
     Resume,
 }
 
@@ -66,7 +66,7 @@ impl Signal {
     }
 }
 
-impl Identity {
+impl ProcessMatcher {
     /// Whether a process with this command line is the one described. Each argument ends with a NUL.
     fn matches(&self, cmdline: &[u8]) -> bool {
         let words: Vec<&[u8]> = cmdline.split(|b| *b == 0).collect();
@@ -80,7 +80,7 @@ impl Identity {
     }
 
     /// Finds the process if it is running.
-    pub(super) fn find(&self, pid_file: &Path) -> Option<Running> {
+    pub(super) fn find(&self, pid_file: &Path) -> Option<RunningProcess> {
         let hinted = fs::read_to_string(pid_file)
             .ok()
             .and_then(|text| text.trim().parse().ok());
@@ -91,8 +91,8 @@ impl Identity {
 
     /// Finds all matching processes, the one from the pid file first. A mount has two: its supervisor and the serving
     /// process.
-    pub(super) fn find_all(&self, pid_file: &Path) -> Vec<Running> {
-        let mut all: Vec<Running> = self.find(pid_file).into_iter().collect();
+    pub(super) fn find_all(&self, pid_file: &Path) -> Vec<RunningProcess> {
+        let mut all: Vec<RunningProcess> = self.find(pid_file).into_iter().collect();
         let known = all.first().map(|first| first.pid);
         for pid in pids() {
             all.extend(self.check(pid).filter(|found| Some(found.pid) != known));
@@ -101,11 +101,11 @@ impl Identity {
     }
 
     /// Searches all processes.
-    fn search(&self) -> Option<Running> {
+    fn search(&self) -> Option<RunningProcess> {
         pids().find_map(|pid| self.check(pid))
     }
 
-    fn check(&self, pid: i32) -> Option<Running> {
+    fn check(&self, pid: i32) -> Option<RunningProcess> {
         let own = i32::try_from(std::process::id()).ok()?;
         if pid <= 1 || pid == own {
             return None;
@@ -117,7 +117,7 @@ impl Identity {
             return None;
         }
         let paused = matches!(state(pid)?, 'T');
-        Some(Running { pid, paused, pidfd })
+        Some(RunningProcess { pid, paused, pidfd })
     }
 }
 
@@ -126,11 +126,11 @@ fn pids() -> impl Iterator<Item = i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-impl Running {
-    /// Sends a signal. It is not an error if the process has ended in the meantime.
+impl RunningProcess {
+    /// Sends a signal. Succeeds if the process has already exited.
     ///
     /// # Errors
-    /// The kernel refuses, for example because the process belongs to another user.
+    /// The kernel rejects the call, for example because the process belongs to another user.
     pub(super) fn signal(&self, signal: Signal) -> io::Result<()> {
         let number = signal.number();
         // SAFETY: plain system calls on a file descriptor that this value owns, or on a pid that was just verified.
@@ -208,7 +208,7 @@ pub(super) fn resident_bytes(pid: i32) -> Option<u64> {
 
 /// A process that was just started by this dfsctl.
 #[derive(Debug)]
-pub(super) struct Started {
+pub(super) struct ChildProcess {
     /// The process. It continues to run when this value is dropped.
     pub(super) child: Child,
     /// File that receives its output.
@@ -221,11 +221,11 @@ pub(super) struct Started {
 /// # Errors
 /// The program cannot be started, or a file cannot be written.
 pub(super) fn start(
-    program: &Program,
+    program: &CommandLine,
     directory: &Path,
     log: &Path,
     pid_file: &Path,
-) -> io::Result<Started> {
+) -> io::Result<ChildProcess> {
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let log_start = output.metadata()?.len();
     let mut command = Command::new(&program.executable);
@@ -240,8 +240,8 @@ pub(super) fn start(
         .env_remove("DFS_META_ADDRS")
         .env_remove("DFS_MOUNT")
         .env_remove("DFS_CONFIG");
-    command.env_remove(dfs_common::crash::VARIABLE);
-    // The log is a file, but tracing writes colour codes unless told otherwise.
+    command.env_remove(dfs_common::failpoint::VARIABLE);
+    // The log is a file, but tracing writes color codes by default.
     command.env("NO_COLOR", "1");
     // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
     unsafe {
@@ -260,7 +260,7 @@ pub(super) fn start(
         drop(child.wait());
         return Err(error);
     }
-    Ok(Started {
+    Ok(ChildProcess {
         child,
         log: log.to_owned(),
         log_start,
@@ -269,14 +269,14 @@ pub(super) fn start(
 
 /// Replaces the file atomically, so that readers never see a partial number.
 fn write_pid(path: &Path, pid: u32) -> io::Result<()> {
-    let tmp = dfs_common::durable::tmp_sibling(path);
+    let tmp = dfs_common::atomic_file::tmp_sibling(path);
     fs::write(&tmp, format!("{pid}\n"))?;
     fs::rename(tmp, path)
 }
 
-impl Started {
-    /// How the process ended; `None` if it is still running.
-    pub(super) fn ended(&mut self) -> Option<String> {
+impl ChildProcess {
+    /// The exit status as text; `None` if the process is still running.
+    pub(super) fn exit_status(&mut self) -> Option<String> {
         match self.child.try_wait() {
             Ok(None) => None,
             Ok(Some(status)) => Some(status.to_string()),
@@ -291,7 +291,7 @@ impl Started {
 
     /// Sends SIGTERM.
     pub(super) fn terminate(&mut self) {
-        if self.ended().is_none()
+        if self.exit_status().is_none()
             && let Ok(pid) = i32::try_from(self.child.id())
         {
             // SAFETY: the child has not been waited for, so its pid is still its own.
@@ -301,7 +301,7 @@ impl Started {
 
     /// Waits until the process has ended, and kills it at `deadline`.
     pub(super) fn reap(&mut self, deadline: Instant) {
-        while self.ended().is_none() {
+        while self.exit_status().is_none() {
             if Instant::now() >= deadline {
                 drop(self.child.kill());
                 drop(self.child.wait());
@@ -322,7 +322,7 @@ fn tail(log: &Path, from: u64, count: usize) -> io::Result<Vec<String>> {
     let lines: Vec<_> = text.lines().collect();
     Ok(lines[lines.len().saturating_sub(count)..]
         .iter()
-        .map(|line| crate::text::escape(line.as_bytes()))
+        .map(|line| crate::format::escape(line.as_bytes()))
         .collect())
 }
 
@@ -370,18 +370,18 @@ pub(super) fn shell_quote(word: &OsStr) -> OsString {
 mod tests {
     use super::*;
 
-    fn sleeper(dir: &Path, mark: &str) -> (Started, Identity, PathBuf) {
+    fn sleeper(dir: &Path, mark: &str) -> (ChildProcess, ProcessMatcher, PathBuf) {
         // With `sh -c SCRIPT ARG0 ARG...`, the arguments appear in the command line but have no effect.
         let arguments = ["-c", "sleep 60; :", "sh", "--data-dir", mark]
             .map(OsString::from)
             .to_vec();
-        let program = Program {
+        let program = CommandLine {
             executable: "/bin/sh".into(),
             arguments,
         };
         let pid_file = dir.join("x.pid");
         let started = start(&program, dir, &dir.join("x.log"), &pid_file).expect("starts");
-        let identity = Identity {
+        let identity = ProcessMatcher {
             arguments: vec!["--data-dir".into(), mark.into()],
         };
         (started, identity, pid_file)
@@ -407,10 +407,10 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_pid_is_not_ours() {
+    fn reused_pid_does_not_match() {
         let dir = tempfile::tempdir().expect("tmp");
         let (mut started, _, pid_file) = sleeper(dir.path(), "/somebody/else");
-        let ours = Identity {
+        let ours = ProcessMatcher {
             arguments: vec!["--data-dir".into(), "/ours".into()],
         };
         assert!(
@@ -439,7 +439,7 @@ mod tests {
                 .find(&pid_file)
                 .is_none_or(|running| running.paused != paused)
             {
-                assert!(Instant::now() < deadline, "paused = {paused} never came");
+                assert!(Instant::now() < deadline, "timed out waiting for paused = {paused}");
                 thread::sleep(POLL_INTERVAL);
             }
             identity.find(&pid_file).expect("runs")
@@ -452,13 +452,13 @@ mod tests {
             running.wait_gone(Instant::now() + Duration::from_secs(5)),
             "a zombie counts as gone"
         );
-        assert!(running.signal(Signal::Kill).is_ok(), "ended already");
-        assert!(started.ended().is_some());
+        assert!(running.signal(Signal::Kill).is_ok(), "already exited");
+        assert!(started.exit_status().is_some());
     }
 
     #[test]
     fn part_of_an_argument_is_no_match() {
-        let identity = Identity {
+        let identity = ProcessMatcher {
             arguments: vec!["--data-dir".into(), "/d/storage-1".into()],
         };
         assert!(identity.matches(b"dfs-storage\0--data-dir\0/d/storage-1\0--rack\0r\0"));
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_log_starts_where_the_process_did() {
+    fn log_tail_excludes_earlier_runs() {
         let dir = tempfile::tempdir().expect("tmp");
         let log = dir.path().join("l");
         fs::write(&log, "old\nnew 1\nnew 2\nnew 3\n").expect("write");

@@ -5,49 +5,49 @@ use std::{path::Path, time::Duration};
 use serde::Serialize;
 
 use super::{
-    Where,
-    home::Home,
+    ClusterDirArgs,
+    layout::ClusterDir,
     launch::is_mounted,
     mounts,
-    plan::{Name, Plan},
+    spec::{ProcessName, ClusterSpec},
     probe::Probe,
     process::resident_bytes,
 };
 use crate::{
     context::Context,
-    failure::Failure,
-    text::{Align, Table, bytes},
+    error::CliError,
+    format::{Align, Table, bytes},
 };
 
 /// The document of `dfsctl dev status --json`.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct DevStatus {
     /// Directory of the cluster.
     dir: String,
-    /// Whether every process is running and the mount answers.
+    /// Whether every process is running and the mount responds.
     running: bool,
-    /// Copies of each chunk.
+    /// Replication factor.
     replication: u32,
     /// Addresses of the metadata nodes.
     meta_addrs: Vec<String>,
     /// Name of the metadata leader.
     leader: Option<String>,
     /// State of the mount; `null` if the cluster has none.
-    mount: Option<Mounted>,
-    processes: Vec<Process>,
+    mount: Option<MountStatus>,
+    processes: Vec<ProcessStatus>,
 }
 
 #[derive(Debug, Serialize)]
-struct Mounted {
+struct MountStatus {
     path: String,
     /// Whether it is in the kernel's mount table.
     mounted: bool,
-    /// Whether it answers within two seconds.
-    answers: bool,
+    /// Whether it responds within two seconds.
+    responding: bool,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Process {
+pub(super) struct ProcessStatus {
     name: String,
     /// `running`, `paused` or `dead`.
     state: &'static str,
@@ -57,13 +57,13 @@ pub(super) struct Process {
     log: String,
 }
 
-impl Report {
-    /// Checks every process and asks the cluster for its leader.
-    pub(super) fn new(context: &Context, home: &Home, plan: &Plan) -> Result<Self, Failure> {
+impl DevStatus {
+    /// Checks every process and queries the leader.
+    pub(super) fn new(context: &Context, home: &ClusterDir, plan: &ClusterSpec) -> Result<Self, CliError> {
         let processes: Vec<_> = plan
             .names()
             .into_iter()
-            .map(|name| Process::new(home, plan, name))
+            .map(|name| ProcessStatus::new(home, plan, name))
             .collect();
         let runs = |name: &str| {
             processes
@@ -72,14 +72,14 @@ impl Report {
         };
         let mount = plan.mount.clone().map(|path| {
             let mounted = is_mounted(Path::new(&path));
-            // Without a running process the mount cannot answer, so the question would only cost its timeout.
-            let answers = mounted
+            // Without a running process, the probe would only time out.
+            let responds = mounted
                 && runs("mount")
-                && mounts::answers(Path::new(&path), Duration::from_secs(2));
-            Mounted {
+                && mounts::responds(Path::new(&path), Duration::from_secs(2));
+            MountStatus {
                 path,
                 mounted,
-                answers,
+                responding: responds,
             }
         });
         let any_meta = plan.metas().iter().any(|name| runs(&name.to_string()));
@@ -93,7 +93,7 @@ impl Report {
         Ok(Self {
             dir: home.dir().display().to_string(),
             running: processes.iter().all(|process| process.state == "running")
-                && mount.as_ref().is_none_or(|mount| mount.answers),
+                && mount.as_ref().is_none_or(|mount| mount.responding),
             replication: plan.replication,
             meta_addrs: plan.meta_addresses(),
             leader,
@@ -128,28 +128,28 @@ impl Report {
         }
         let mut lines = table.lines();
         if let Some(mount) = &self.mount {
-            let state = match (mount.mounted, mount.answers) {
+            let state = match (mount.mounted, mount.responding) {
                 (_, true) => "mounted",
-                (true, false) => "mounted, but DOES NOT ANSWER",
+                (true, false) => "mounted, but NOT RESPONDING",
                 (false, false) => "NOT MOUNTED",
             };
-            lines.push(format!("{}: {state}", mount.path));
+            lines.push(format!("{} is {state}", mount.path));
         }
         lines
     }
 }
 
-impl Process {
-    pub(super) fn new(home: &Home, plan: &Plan, name: Name) -> Self {
-        let running = plan.identity(name, home).find(&home.pid_file(name));
+impl ProcessStatus {
+    pub(super) fn new(home: &ClusterDir, plan: &ClusterSpec, name: ProcessName) -> Self {
+        let running = plan.matcher(name, home).find(&home.pid_file(name));
         let state = match &running {
             None => "dead",
             Some(running) if running.paused => "paused",
             Some(_) => "running",
         };
         let address = match name {
-            Name::Mount => plan.mount.clone(),
-            Name::Meta(_) | Name::Storage(_) => plan.address(name),
+            ProcessName::Mount => plan.mount.clone(),
+            ProcessName::Meta(_) | ProcessName::Storage(_) => plan.address(name),
         };
         Self {
             name: name.to_string(),
@@ -165,12 +165,12 @@ impl Process {
 }
 
 /// # Errors
-/// Also returned if a process is not running, because the exit code depends on it.
-pub(super) fn run(context: &Context, place: &Where) -> Result<(), Failure> {
-    let (home, plan) = Home::with_plan(&place.dir)?;
-    let report = Report::new(context, &home, &plan)?;
+/// Also fails if a process is not running, which sets the exit code.
+pub(super) fn run(context: &Context, place: &ClusterDirArgs) -> Result<(), CliError> {
+    let (home, plan) = ClusterDir::open_existing(&place.dir)?;
+    let report = DevStatus::new(context, &home, &plan)?;
     if context.out.json {
-        context.out.value(&report)?;
+        context.out.print_json(&report)?;
     } else {
         context.out.lines(&report.lines())?;
     }
@@ -184,11 +184,11 @@ pub(super) fn run(context: &Context, place: &Where) -> Result<(), Failure> {
         .map(|p| p.name.as_str())
         .collect();
     let message = match down.as_slice() {
-        [] => "the mount does not answer".to_owned(),
-        names => format!("not running: {}", names.join(", ")),
+        [] => "the mount does not respond".to_owned(),
+        names => format!("some processes are not running: {}", names.join(", ")),
     };
-    Err(Failure::unhealthy(message).hint(format!(
-        "`dfsctl dev up --dir {}` starts what is missing",
+    Err(CliError::unhealthy(message).hint(format!(
+        "run `dfsctl dev up --dir {}` to start them",
         report.dir
     )))
 }
@@ -196,13 +196,13 @@ pub(super) fn run(context: &Context, place: &Where) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::dev::plan::tests::plan;
+    use crate::cmd::dev::spec::tests::plan;
 
     #[test]
-    fn dead_processes_have_the_promised_fields() {
+    fn dead_process_json_has_documented_fields() {
         let dir = tempfile::tempdir().expect("tmp");
-        let home = Home::create(dir.path()).expect("home");
-        let process = serde_json::to_value(Process::new(&home, &plan(), Name::Storage(2)))
+        let home = ClusterDir::create(dir.path()).expect("home");
+        let process = serde_json::to_value(ProcessStatus::new(&home, &plan(), ProcessName::Storage(2)))
             .expect("serializes");
         assert_eq!(process["name"], "storage-2");
         assert_eq!(process["state"], "dead");

@@ -1,33 +1,34 @@
-//! `dev up`: starts the processes that are not running, waits until the cluster serves, and prints the next steps.
+//! `dev up`: starts the processes that are not running, waits until the cluster is ready, and
+//! prints the next steps.
 
 use std::{path::Path, time::Instant};
 
 use super::{
-    Up,
-    home::{Home, Programs},
-    launch::{Launch, check_ports},
-    plan::{Name, Plan},
-    ports::Reserved,
+    UpArgs,
+    layout::{ClusterDir, Executables},
+    launch::{Launcher, check_ports},
+    spec::{ProcessName, ClusterSpec},
+    ports::ReservedPort,
     probe::Probe,
     process::shell_quote,
-    status::Report,
+    status::DevStatus,
 };
-use crate::{context::Context, failure::Failure, health::Status, text::counted};
+use crate::{context::Context, error::CliError, health::ClusterStatus, format::counted};
 
 /// # Errors
 /// The cluster did not start. All processes started by this call are stopped again.
-pub(super) fn run(context: &Context, args: &Up) -> Result<(), Failure> {
+pub(super) fn run(context: &Context, args: &UpArgs) -> Result<(), CliError> {
     let begin = Instant::now();
-    let home = Home::create(&args.place.dir)?;
+    let home = ClusterDir::create(&args.cluster.dir)?;
     let _lock = home.lock(context.out)?;
     let (mut plan, reserved) = plan(context, &home, args)?;
     if let Some(mount) = &plan.mount {
         check_mount_point(Path::new(mount), &home)?;
     }
-    let programs = Programs::find(plan.mount.is_some())?;
-    plan.save(&home.plan_file())?;
+    let programs = Executables::find(plan.mount.is_some())?;
+    plan.save(&home.spec_file())?;
     home.write_env(&plan)?;
-    let mut launch = Launch::new(context, &home, programs, args.ready_timeout.0);
+    let mut launch = Launcher::new(context, &home, programs, args.ready_timeout.0);
     let brought_up = bring_up(context, &home, &mut plan, &mut launch);
     drop(reserved);
     let status = match brought_up {
@@ -36,7 +37,7 @@ pub(super) fn run(context: &Context, args: &Up) -> Result<(), Failure> {
             launch.roll_back();
             let logs = home.dir().join("log");
             let stopped = format!(
-                "what was started has been stopped again; logs are in {}",
+                "the started processes were stopped again; their logs are in {}",
                 logs.display()
             );
             return Err(if failure.hint.is_none() {
@@ -47,65 +48,66 @@ pub(super) fn run(context: &Context, args: &Up) -> Result<(), Failure> {
         }
     };
     if context.out.json {
-        return context.out.value(&Report::new(context, &home, &plan)?);
+        return context.out.print_json(&DevStatus::new(context, &home, &plan)?);
     }
     if context.out.quiet {
         return Ok(());
     }
-    context.out.lines(&words(&home, &plan, &status, begin))
+    context.out.lines(&summary_lines(&home, &plan, &status, begin))
 }
 
-/// Loads the plan or makes a new one, and reserves the ports of the processes to start.
-fn plan(context: &Context, home: &Home, args: &Up) -> Result<(Plan, Vec<Reserved>), Failure> {
-    let Some(mut plan) = Plan::load(&home.plan_file())? else {
+/// Loads or creates the specification, and reserves the ports of the processes to start.
+fn plan(context: &Context, home: &ClusterDir, args: &UpArgs) -> Result<(ClusterSpec, Vec<ReservedPort>), CliError> {
+    let Some(mut plan) = ClusterSpec::load(&home.spec_file())? else {
         if home.has_data() {
-            return Err(Failure::local(format!(
+            return Err(CliError::local(format!(
                 "{} holds data, but cluster.json is missing",
                 home.dir().display()
             ))
-            .hint("name another --dir, or remove its sub-directory data"));
+            .hint("choose another --dir, or remove its `data` subdirectory"));
         }
-        return Plan::make(args, context.out);
+        return ClusterSpec::create(args, context.out);
     };
-    let runs = |name: &Name| {
-        plan.identity(*name, home)
+    let runs = |name: &ProcessName| {
+        plan.matcher(*name, home)
             .find(&home.pid_file(*name))
             .is_some()
     };
     let any_runs = plan.names().iter().any(runs);
     if !plan.served && !any_runs {
         home.clear_data()?;
-        return Plan::make(args, context.out);
+        return ClusterSpec::create(args, context.out);
     }
     let mount = plan.mount.clone();
-    let mount_runs = mount.is_some() && runs(&Name::Mount);
-    let changed = plan.agree(args, home.dir())?;
+    let mount_runs = mount.is_some() && runs(&ProcessName::Mount);
+    let changed = plan.merge_args(args, home.dir())?;
     if mount_runs && plan.mount != mount {
         let mounted = mount.unwrap_or_default();
         return Err(
-            Failure::local(format!("the cluster is mounted at {mounted}"))
-                .hint("`dfsctl dev stop mount` unmounts it; then it can be mounted elsewhere"),
+            CliError::local(format!("the cluster is mounted at {mounted}"))
+                .hint("run `dfsctl dev stop mount` first to mount it elsewhere"),
         );
     }
     if changed && any_runs {
         context
             .out
-            .note("the new options apply to processes started from now on; for all, run `dev down` and `dev up`");
+            .note("the new options apply only to processes started from now on; run `dev down` and \
+             `dev up` to apply them to all");
     }
     let names = plan.names();
     let reserved = check_ports(&mut plan, home, &names, context.out)?;
     Ok((plan, reserved))
 }
 
-/// Refuses a mount point that would hide the cluster's own files.
-fn check_mount_point(point: &Path, home: &Home) -> Result<(), Failure> {
+/// Rejects a mount point that would hide the cluster's own files.
+fn check_mount_point(point: &Path, home: &ClusterDir) -> Result<(), CliError> {
     let own = [
         home.dir().join("data"),
         home.dir().join("run"),
         home.dir().join("log"),
     ];
     if home.dir().starts_with(point) || own.iter().any(|dir| point.starts_with(dir)) {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "a mount at {} would hide the cluster's own files",
             point.display()
         )));
@@ -115,52 +117,48 @@ fn check_mount_point(point: &Path, home: &Home) -> Result<(), Failure> {
 
 fn bring_up(
     context: &Context,
-    home: &Home,
-    plan: &mut Plan,
-    launch: &mut Launch<'_>,
-) -> Result<Status, Failure> {
+    home: &ClusterDir,
+    plan: &mut ClusterSpec,
+    launch: &mut Launcher<'_>,
+) -> Result<ClusterStatus, CliError> {
     let metas = plan.metas();
     let storages = plan.storages();
     for name in &metas {
         launch.ensure(plan, *name)?;
     }
     let probe = Probe::new(context, plan)?;
-    launch.until_metas_serve(plan, &probe, &metas)?;
+    launch.wait_for_leader(plan, &probe, &metas)?;
     // Record this before the nodes can store anything. They keep running if this process is killed, and their data must
     // then be preserved.
-    plan.serves(home)?;
+    plan.mark_served(home)?;
     for name in &storages {
         launch.ensure(plan, *name)?;
     }
-    launch.until_storages_serve(plan, &probe, &storages, true)?;
+    launch.wait_for_storage_nodes(plan, &probe, &storages, true)?;
     if plan.mount.is_some() {
-        launch.ensure(plan, Name::Mount)?;
-        launch.until_mount_answers(plan)?;
+        launch.ensure(plan, ProcessName::Mount)?;
+        launch.wait_for_mount(plan)?;
     }
     probe
         .cluster()
-        .ok_or_else(|| Failure::unreachable("the metadata leader stopped answering"))
+        .ok_or_else(|| CliError::unreachable("the metadata leader stopped responding"))
 }
 
-fn words(home: &Home, plan: &Plan, status: &Status, begin: Instant) -> Vec<String> {
+fn summary_lines(home: &ClusterDir, plan: &ClusterSpec, status: &ClusterStatus, begin: Instant) -> Vec<String> {
     let show = |path: &Path| shell_quote(path.as_os_str()).to_string_lossy().into_owned();
     let leader = status.meta.leader.as_deref().unwrap_or("unknown");
     let mut lines = vec![format!(
-        "cluster in {} serves: {} (leader {leader}), {}, {} [{:.1} s]",
+        "the cluster in {} is ready: {} (leader {leader}), {}, {} [{:.1} s]",
         show(home.dir()),
         counted(plan.meta_ports.len() as u64, "metadata node"),
         counted(plan.storage_ports.len() as u64, "storage node"),
-        if plan.replication == 1 {
-            "1 copy".to_owned()
-        } else {
-            format!("{} copies", plan.replication)
-        },
+        counted(plan.replication.into(), "replica"),
         begin.elapsed().as_secs_f64()
     )];
     if let Some(mount) = &plan.mount {
-        lines.push(format!("mounted at {}", show(Path::new(mount))));
+        lines.push(format!("it is mounted at {}", show(Path::new(mount))));
     }
-    lines.push("next:".into());
+    lines.push("next steps:".into());
     let dir = show(home.dir());
     lines.push(format!(
         "  . {}    # addresses, mount point and programs for this shell",
@@ -187,7 +185,7 @@ mod tests {
     #[test]
     fn a_mount_may_not_hide_the_cluster() {
         let dir = tempfile::tempdir().expect("tmp");
-        let home = Home::create(dir.path()).expect("home");
+        let home = ClusterDir::create(dir.path()).expect("home");
         let inside = home.dir().to_owned();
         assert!(check_mount_point(&inside, &home).is_err());
         assert!(check_mount_point(inside.parent().expect("has one"), &home).is_err());

@@ -1,13 +1,13 @@
-//! Which releases the metadata nodes run, and which of them hold an upgrade back.
+//! Reports the software versions of the metadata nodes and the progress of a rolling upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::v1::MetaStatusResponse;
 
-use crate::text::escape;
+use crate::format::escape;
 
-/// What there is to say about the releases of the nodes that answered: nothing if that is all of them, and they run the
-/// same one.
+/// Describes the versions of the responding nodes. Empty if all nodes responded and run the same
+/// version.
 pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
     let Some(view) = nodes
         .iter()
@@ -16,8 +16,8 @@ pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
     else {
         return Vec::new();
     };
-    let silent = view.members.iter().map(|member| member.name.as_str());
-    let silent: BTreeSet<&str> = silent
+    let unresponsive = view.members.iter().map(|member| member.name.as_str());
+    let unresponsive: BTreeSet<&str> = unresponsive
         .filter(|name| nodes.iter().all(|node| node.name != *name))
         .collect();
     let mut releases: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -27,7 +27,7 @@ pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
             .or_default()
             .insert(&node.name);
     }
-    if releases.len() == 1 && silent.is_empty() {
+    if releases.len() == 1 && unresponsive.is_empty() {
         return Vec::new();
     }
     let list = |names: &BTreeSet<&str>| {
@@ -43,19 +43,20 @@ pub(super) fn lines(nodes: &[&MetaStatusResponse]) -> Vec<String> {
     let mut lines: Vec<String> = runs.collect();
     let newest = nodes
         .iter()
-        .map(|node| node.rules_max)
+        .map(|node| node.feature_version_max)
         .max()
-        .unwrap_or(view.rules);
+        .unwrap_or(view.feature_version);
     let old = nodes
         .iter()
-        .filter(|node| node.rules_max < newest)
+        .filter(|node| node.feature_version_max < newest)
         .map(|node| node.name.as_str());
-    let waiting: BTreeSet<&str> = old.chain(silent).collect();
-    if view.rules < newest && !waiting.is_empty() {
-        let rules = view.rules;
+    let waiting: BTreeSet<&str> = old.chain(unresponsive).collect();
+    if view.feature_version < newest && !waiting.is_empty() {
+        let rules = view.feature_version;
         let names = list(&waiting);
         lines.push(format!(
-            "the upgrade is not complete: the cluster works by rules {rules} instead of {newest} until these nodes run the new release and answer: {names}"
+            "the upgrade is not complete: the cluster uses feature version {rules} instead of \
+             {newest} until these nodes are running the new release: {names}"
         ));
     }
     lines
@@ -79,15 +80,15 @@ mod tests {
         MetaStatusResponse {
             name,
             version,
-            rules,
-            rules_max,
+            feature_version: rules,
+            feature_version_max: rules_max,
             members,
             ..MetaStatusResponse::default()
         }
     }
 
     #[test]
-    fn only_an_upgrade_or_a_silent_node_is_worth_a_line() {
+    fn versions_are_shown_only_if_mixed_or_unknown() {
         let a = node("a", "2", 1, 2);
         let b = node("b", "2", 1, 2);
         let c = node("c", "1", 1, 1);
@@ -95,7 +96,7 @@ mod tests {
         assert_eq!(
             lines(&[&a, &b, &node("c", "2", 1, 2)]),
             [""; 0],
-            "the rules are raised in a moment"
+            "the feature version is about to be raised"
         );
         let mixed = lines(&[&a, &b, &c]);
         assert_eq!(
@@ -103,15 +104,15 @@ mod tests {
             ["dfs-meta 1 runs on c", "dfs-meta 2 runs on a, b"]
         );
         assert!(
-            mixed[2].contains("rules 1 instead of 2") && mixed[2].ends_with(": c"),
+            mixed[2].contains("feature version 1 instead of 2") && mixed[2].ends_with(": c"),
             "{mixed:?}"
         );
-        let silent = lines(&[&a, &b]);
+        let unresponsive = lines(&[&a, &b]);
         assert!(
-            silent[0] == "dfs-meta 2 runs on a, b" && silent[1].ends_with(": c"),
-            "{silent:?}"
+            unresponsive[0] == "dfs-meta 2 runs on a, b" && unresponsive[1].ends_with(": c"),
+            "{unresponsive:?}"
         );
-        // What a node that was set back finds in its error message.
+        // The error message of a downgraded node refers to this line.
         assert_eq!(
             lines(&[&node("a", "2", 2, 2), &node("b", "2", 2, 2)]),
             ["dfs-meta 2 runs on a, b"]

@@ -1,4 +1,4 @@
-//! Crash points of the clients, and of the leader when it answers them.
+//! Crash points of the clients, and of the leader when it responds to them.
 
 use std::{
     fs, io::Write as _, os::unix::process::ExitStatusExt as _, path::PathBuf, process::Stdio,
@@ -12,13 +12,14 @@ use super::{Case, builder, content, name};
 use crate::handles::appender;
 
 #[test]
-fn a_mount_that_dies_leaves_a_whole_file_or_none() -> Result<()> {
+fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
     let mut case = Case::start(builder())?;
     case.write_many(2)?;
-    // The chunk is stored but never published, so it is deleted. The leader dies during the deletion too.
-    case.cluster.arm("meta-1", "unknown-doomed")?;
+    // The chunk is stored but never committed, so it is deleted. The leader dies during the
+    // deletion too.
+    case.cluster.arm("meta-1", "orphan-delete-scheduled")?;
     case.cluster.wait_alive(3)?;
-    for point in ["create-answered", "publish-stored"] {
+    for point in ["create-acknowledged", "commit-chunks-stored"] {
         case.mount.arm(point)?;
         let number = case.next;
         case.next += 1;
@@ -29,31 +30,31 @@ fn a_mount_that_dies_leaves_a_whole_file_or_none() -> Result<()> {
         case.mount.await_crash(point)?;
         ensure!(
             !case.mount.join(name(number)).exists(),
-            "{point}: a file that was never published"
+            "{point}: a file that was never committed"
         );
     }
-    case.back("meta-1", "unknown-doomed")?;
-    case.mount.arm("publish-answered")?;
+    case.restart_after_crash("meta-1", "orphan-delete-scheduled")?;
+    case.mount.arm("commit-acknowledged")?;
     let number = case.next;
     case.next += 1;
     ensure!(
         files::write(&case.mount.join(name(number)), &content(number)).is_err(),
         "its mount was gone"
     );
-    case.mount.await_crash("publish-answered")?;
-    // The writer received no answer, but the file was published, so it must exist.
+    case.mount.await_crash("commit-acknowledged")?;
+    // The writer received no response, but the file was committed, so it must exist.
     case.stored.push(number);
     case.finish()
 }
 
 #[test]
-fn a_mount_that_dies_while_it_publishes_an_open_log_leaves_all_of_it_or_what_was_there()
+fn background_commit_is_atomic_across_mount_crash()
 -> Result<()> {
     let mut cluster = builder().start()?;
     let mut dying = cluster.mount_with("commit=1")?;
     let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
-    for (point, left) in [("publish-stored", "old "), ("publish-answered", "old new ")] {
+    for (point, left) in [("commit-chunks-stored", "old "), ("commit-acknowledged", "old new ")] {
         dying.arm(point)?;
         let (mut tee, mut log) = appender(&dying.join("log"))?;
         log.write_all(b"new ")?;
@@ -68,17 +69,17 @@ fn a_mount_that_dies_while_it_publishes_an_open_log_leaves_all_of_it_or_what_was
 }
 
 #[test]
-fn an_answer_that_was_lost_is_given_again() -> Result<()> {
+fn lost_response_is_replayed() -> Result<()> {
     let mut case = Case::start(builder())?;
     // Files are created with O_EXCL, so a create that took effect twice would fail.
-    for point in ["create-applied:3", "publish-applied:3"] {
+    for point in ["create-applied:3", "commit-applied:3"] {
         case.crash_under_load("meta-1", point)?;
     }
     case.finish()
 }
 
 #[test]
-fn a_restoration_whose_answer_was_lost_is_done_once() -> Result<()> {
+fn trash_restore_is_idempotent_after_lost_response() -> Result<()> {
     let mut case = Case::start(builder().meta_flag("--trash-retention", "1h"))?;
     case.write_many(2)?;
     let number = *case.stored.last().context("a file")?;
@@ -87,13 +88,13 @@ fn a_restoration_whose_answer_was_lost_is_done_once() -> Result<()> {
     case.cluster.wait_alive(3)?;
     let addresses = case.cluster.meta_addresses();
     let path = format!("/{}", name(number));
-    let told = thread::scope(|scope| -> Result<Output> {
+    let response = thread::scope(|scope| -> Result<Output> {
         let restoring =
             scope.spawn(|| cluster::dfsctl(&["--meta", &addresses, "trash", "restore", &path]));
         case.cluster.await_crash("meta-1", "restore-applied")?;
         restoring.join().expect("does not panic")
     })?;
-    ensure!(told.code == 0, "{told:?}");
+    ensure!(response.code == 0, "{response:?}");
     case.finish()
 }
 
@@ -136,11 +137,12 @@ impl Upload {
     }
 
     /// Resumes the upload and returns the number of chunks that were not sent again.
-    fn goes_on(&self, cluster: &Cluster) -> Result<u64> {
+    fn resume(&self, cluster: &Cluster) -> Result<u64> {
         self.is_done(cluster, &dfsctl(&self.args(cluster))?)
     }
 
-    /// Checks the file that `dfsctl` says it has uploaded, and returns the number of chunks that were not sent again.
+    /// Checks the file that `dfsctl` reports as uploaded, and returns the number of chunks that
+    /// were not sent again.
     fn is_done(&self, cluster: &Cluster, output: &Output) -> Result<u64> {
         ensure!(output.code == 0, "{output:?}");
         let done: serde_json::Value = serde_json::from_str(&output.stdout)?;
@@ -177,7 +179,7 @@ fn dfsctl_dies(args: &[String], point: &str) -> Result<()> {
         .stdin(Stdio::null())
         .output()?;
     ensure!(output.status.signal().is_some(), "{point}: {output:?}");
-    crash::died_there(
+    crash::ensure_crashed_at(
         output.status,
         point,
         &String::from_utf8_lossy(&output.stderr),
@@ -191,11 +193,11 @@ fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
     // At the first crash point, the second chunk is stored but not recorded, so only the first one is reused.
     for (point, reused) in [
         ("upload-stored:2", 1),
-        ("upload-noted:2", 2),
-        ("upload-published", 5),
+        ("upload-recorded:2", 2),
+        ("upload-committed", 5),
     ] {
         upload.dies(&case.cluster, point)?;
-        let again = upload.goes_on(&case.cluster)?;
+        let again = upload.resume(&case.cluster)?;
         ensure!(
             again == reused,
             "{point}: {again} chunks were not sent again"
@@ -207,8 +209,8 @@ fn an_upload_is_resumed_from_each_of_its_steps() -> Result<()> {
 }
 
 #[test]
-fn an_upload_is_resumed_although_the_leader_dies_over_its_chunks() -> Result<()> {
-    // If every copy is durable before an answer, nobody but the resumed upload reports chunks.
+fn upload_resumes_after_leader_crash() -> Result<()> {
+    // If every replica is durable before the response, only the resumed upload reports chunks.
     let builder = Cluster::builder()
         .faults()
         .meta_flag("--chunk-size", "1M")
@@ -216,12 +218,12 @@ fn an_upload_is_resumed_although_the_leader_dies_over_its_chunks() -> Result<()>
     let mut cluster = builder.start()?;
     let upload = Upload::new(&cluster)?;
     upload.dies(&cluster, "upload-stored:2")?;
-    cluster.arm("meta-1", "receipts-applied")?;
+    cluster.arm("meta-1", "replica-acks-applied")?;
     cluster.wait_alive(3)?;
     let args = upload.args(&cluster);
     let output = thread::scope(|scope| -> Result<Output> {
         let resuming = scope.spawn(|| dfsctl(&args));
-        cluster.await_crash("meta-1", "receipts-applied")?;
+        cluster.await_crash("meta-1", "replica-acks-applied")?;
         resuming.join().expect("does not panic")
     })?;
     let reused = upload.is_done(&cluster, &output)?;
@@ -231,7 +233,7 @@ fn an_upload_is_resumed_although_the_leader_dies_over_its_chunks() -> Result<()>
 }
 
 #[test]
-fn a_backup_is_whole_or_not_there() -> Result<()> {
+fn backup_file_is_atomic() -> Result<()> {
     let mut case = Case::start(builder())?;
     case.write_many(2)?;
     let file = case.cluster.scratch()?.join("backup");

@@ -31,7 +31,7 @@ fn lengthen_log(mount: &Mount, done: &AtomicBool) -> Result<()> {
 }
 
 #[test]
-fn what_the_log_acknowledged_is_there_after_each_step() -> Result<()> {
+fn acknowledged_entries_survive_each_wal_crash_point() -> Result<()> {
     let flags = [
         ("--snapshot-threshold", "100"),
         ("--log-keep", "10"),
@@ -45,10 +45,10 @@ fn what_the_log_acknowledged_is_there_after_each_step() -> Result<()> {
         "log-written:20",
         "log-flushed:20",
         "snapshot-written",
-        "snapshot-named",
         "snapshot-renamed",
+        "snapshot-durable",
         "log-sealed",
-        "log-named",
+        "log-renamed",
         "log-removed",
         "log-shortened",
     ];
@@ -68,7 +68,7 @@ fn follower(cluster: &Cluster) -> Result<String> {
 }
 
 #[test]
-fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Result<()> {
+fn purge_and_snapshot_install_survive_each_crash_point() -> Result<()> {
     let builder = builder()
         .metas(3)
         .meta_flag("--snapshot-threshold", "100")
@@ -89,8 +89,8 @@ fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Re
     let filled = follower(&case.cluster)?;
     for points in [
         &[
-            "join-begun",
-            "join-promised",
+            "join-started",
+            "join-voted",
             "snapshot-received",
             "snapshot-adopted",
         ][..],
@@ -109,7 +109,8 @@ fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Re
     }
     case.cluster.start_joining(&filled)?;
     case.write_many(2)?;
-    // Without the leader, the majority includes the filled node, so it must know everything.
+    // Without the leader, the majority includes the node that installed the snapshot, so that node
+    // must have all entries.
     let leader = case.cluster.leader()?;
     case.cluster.kill(&leader)?;
     case.check()?;
@@ -118,7 +119,7 @@ fn a_log_is_shortened_and_a_follower_is_filled_whatever_step_is_the_last() -> Re
 }
 
 #[test]
-fn a_vote_that_nobody_heard_of_is_kept() -> Result<()> {
+fn unsent_vote_is_durable() -> Result<()> {
     let mut case = Case::start(builder().metas(3))?;
     case.write_many(2)?;
     for _ in 0..2 {
@@ -154,8 +155,8 @@ fn a_cluster_is_formed_once_although_its_founder_dies() -> Result<()> {
     for node in ["meta-2", "meta-3"] {
         cluster.start(node)?;
     }
-    cluster.arm("meta-1", "form-stamped")?;
-    cluster.await_crash("meta-1", "form-stamped")?;
+    cluster.arm("meta-1", "bootstrap-started")?;
+    cluster.await_crash("meta-1", "bootstrap-started")?;
     cluster.start_all()?;
     let mut case = Case::over(cluster)?;
     case.write_many(2)?;
@@ -163,7 +164,7 @@ fn a_cluster_is_formed_once_although_its_founder_dies() -> Result<()> {
 }
 
 /// Makes `node` the leader, so that it dies at `point`.
-fn lead_to_death(cluster: &mut Cluster, node: &str, point: &str) -> Result<()> {
+fn transfer_and_crash(cluster: &mut Cluster, node: &str, point: &str) -> Result<()> {
     cluster.arm(node, point)?;
     wait::until(&format!("{node} leads"), || {
         cluster
@@ -189,8 +190,8 @@ fn change_and_die(
 }
 
 #[test]
-fn changes_of_the_membership_are_completed_or_taken_back() -> Result<()> {
-    // No other node may be elected between the transfer of the leadership and the change.
+fn membership_change_completes_or_rolls_back() -> Result<()> {
+    // No other node may be elected between the leader transfer and the membership change.
     let builder = builder()
         .metas(3)
         .meta_flag("--election-min", "4s")
@@ -199,33 +200,35 @@ fn changes_of_the_membership_are_completed_or_taken_back() -> Result<()> {
     case.write_many(2)?;
     let address = case.cluster.join_meta(4)?;
     for (node, point) in [("meta-2", "member-learner"), ("meta-1", "membership-joint")] {
-        lead_to_death(&mut case.cluster, node, point)?;
-        let told = change_and_die(&mut case.cluster, node, point, &["add", "meta-4", &address])?;
-        println!("{point}: {told:?}");
+        transfer_and_crash(&mut case.cluster, node, point)?;
+        let response = change_and_die(&mut case.cluster, node, point, &["add", "meta-4", &address])?;
+        println!("{point}: {response:?}");
     }
     wait::until("the node is a voter", || {
         let again = case.cluster.dfsctl(&["meta", "add", "meta-4", &address]);
-        again.is_ok_and(|output| output.code == 0 || output.stderr.contains("is a member already"))
+        again.is_ok_and(|output| output.code == 0 || output.stderr.contains("is already a member"))
     })?;
-    // The node dies after it was asked to lead, but before it stands for election. The others must continue.
-    case.cluster.arm("meta-4", "heir-asked")?;
-    wait::until("it is asked to lead", || {
+    // The transfer target dies after it received the request, but before it starts an election. The
+    // others must continue.
+    case.cluster.arm("meta-4", "leader-transfer-received")?;
+    wait::until("the leader transfer is requested", || {
         case.cluster.node("meta-4").ended().is_some()
             || case
                 .cluster
                 .dfsctl(&["meta", "transfer-leader", "meta-4"])
                 .is_err()
     })?;
-    case.cluster.await_crash("meta-4", "heir-asked")?;
+    case.cluster.await_crash("meta-4", "leader-transfer-received")?;
     case.write_many(2)?;
-    // The node dies after it was removed, but before it records this. It must notice it again after the restart.
-    case.cluster.arm("meta-4", "removal-heard")?;
+    // The node dies after it was removed, but before it records this. It must detect its removal
+    // again after the restart.
+    case.cluster.arm("meta-4", "removal-received")?;
     wait::until("it can be removed", || {
         case.cluster
             .dfsctl(&["meta", "remove", "meta-4"])
             .is_ok_and(|output| output.code == 0)
     })?;
-    case.cluster.await_crash("meta-4", "removal-heard")?;
+    case.cluster.await_crash("meta-4", "removal-received")?;
     let ended = case.cluster.node("meta-4").wait_exit()?;
     let log = fs::read_to_string(case.cluster.log("meta-4"))?;
     ensure!(

@@ -1,4 +1,5 @@
-//! Crash points between the storage nodes and the leader: inventories, repairs, trims, bad copies.
+//! Crash points between the storage nodes and the leader: chunk reports, repair, excess and corrupt
+//! replicas.
 
 use std::{
     fs::OpenOptions,
@@ -9,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use dfs_tests::{Cluster, files, wait};
 
-use super::{Case, back_in_any_order, builder, chunk_files};
+use super::{Case, restart_after_crashes, builder, chunk_files};
 
 /// The chunk files of a node, sorted.
 fn chunks_of(cluster: &Cluster, node: &str) -> Result<Vec<PathBuf>> {
@@ -32,17 +33,18 @@ fn lose_two(cluster: &mut Cluster, node: &str) -> Result<()> {
 }
 
 #[test]
-fn an_inventory_that_was_cut_short_is_taken_again() -> Result<()> {
+fn interrupted_chunk_report_is_repeated() -> Result<()> {
     let mut case = Case::start(builder())?;
     case.write_many(10)?;
     case.cluster.wait_healthy()?;
     lose_two(&mut case.cluster, "storage-1")?;
-    case.cluster.arm("storage-1", "inventory-sent")?;
-    case.back("storage-1", "inventory-sent")?;
+    case.cluster.arm("storage-1", "chunk-report-sent")?;
+    case.restart_after_crash("storage-1", "chunk-report-sent")?;
     case.check()?;
-    for point in ["inventory-compared", "inventory-applied"] {
+    for point in ["chunk-report-compared", "chunk-report-applied"] {
         lose_two(&mut case.cluster, "storage-1")?;
-        // With this delay, the returning node is the only one that sends an inventory to this leader.
+        // With this delay, the returning node is the only one that sends a full chunk report to
+        // this leader.
         case.cluster
             .node("meta-1")
             .set_flag("--inventory-delay", "60s");
@@ -59,7 +61,7 @@ fn an_inventory_that_was_cut_short_is_taken_again() -> Result<()> {
 }
 
 #[test]
-fn repairs_and_trims_go_on_whoever_dies_on_the_way() -> Result<()> {
+fn repair_and_trim_survive_each_crash_point() -> Result<()> {
     let builder = builder()
         .storages(4)
         .meta_flag("--suspect", "700ms")
@@ -67,24 +69,24 @@ fn repairs_and_trims_go_on_whoever_dies_on_the_way() -> Result<()> {
     let mut case = Case::start(builder)?;
     case.write_many(40)?;
     case.cluster.wait_healthy()?;
-    // A node is dead, so the others replace its copies.
+    // A node is dead, so the others re-replicate its chunks.
     case.cluster.arm("storage-1", "repair-copied")?;
     case.cluster.arm("storage-2", "replica-stored")?;
-    case.cluster.arm("meta-1", "repair-heard")?;
-    // Some nodes may have died already: if both holders of a chunk restart at the same time, it is copied without
-    // waiting for them.
+    case.cluster.arm("meta-1", "repair-reported")?;
+    // Some nodes may have died already: if both replicas of a chunk restart at the same time,
+    // repair starts without a grace period.
     case.cluster.kill("storage-4")?;
-    back_in_any_order(
+    restart_after_crashes(
         &mut case.cluster,
         vec![
             ("storage-1", "repair-copied"),
             ("storage-2", "replica-stored"),
-            ("meta-1", "repair-heard"),
+            ("meta-1", "repair-reported"),
         ],
     )?;
     case.cluster.wait_alive(3)?;
     case.cluster.wait_healthy()?;
-    // When the node returns, each of its chunks has a surplus copy.
+    // When the node returns, each of its chunks has an excess replica.
     case.cluster.arm("meta-1", "trim-confirmed")?;
     case.cluster.start("storage-4")?;
     for (point, next) in [
@@ -101,14 +103,15 @@ fn repairs_and_trims_go_on_whoever_dies_on_the_way() -> Result<()> {
     case.finish()
 }
 
-/// Repeats a `dfsctl` command until `node` has died of it at `point`, and waits until all nodes are alive. On a slow
-/// machine, a command may give up before it reaches the node. Its result does not matter.
-fn die_of(case: &mut Case, node: &str, point: &str, command: &[&str]) -> Result<()> {
+/// Repeats a `dfsctl` command until it has made `node` die at `point`, and waits until all nodes
+/// are alive. On a slow machine, a command may time out before it reaches the node. Its result does
+/// not matter.
+fn run_until_crash(case: &mut Case, node: &str, point: &str, command: &[&str]) -> Result<()> {
     let args = [&["--deadline", "2s"], command].concat();
     wait::until(&format!("{node} dies"), || {
         case.cluster.node(node).ended().is_some() || case.cluster.dfsctl(&args).is_err()
     })?;
-    case.back(node, point)
+    case.restart_after_crash(node, point)
 }
 
 /// Flips one bit in the middle of a chunk file.
@@ -121,9 +124,9 @@ fn flip(path: &Path) -> Result<()> {
 }
 
 #[test]
-fn a_bad_copy_is_set_aside_and_replaced_whatever_step_is_the_last() -> Result<()> {
-    let mut case = Case::start(builder().expect_log("a corrupt copy was set aside"))?;
-    for point in ["quarantine-renamed", "copy-set-aside"] {
+fn quarantine_and_repair_survive_each_crash_point() -> Result<()> {
+    let mut case = Case::start(builder().expect_log("quarantined a corrupt replica"))?;
+    for point in ["quarantine-renamed", "replica-quarantined"] {
         case.write_many(4)?;
         case.cluster.wait_healthy()?;
         let bad = chunks_of(&case.cluster, "storage-2")?
@@ -133,7 +136,7 @@ fn a_bad_copy_is_set_aside_and_replaced_whatever_step_is_the_last() -> Result<()
         case.cluster.arm("storage-2", point)?;
         case.cluster.wait_alive(3)?;
         flip(&bad)?;
-        die_of(&mut case, "storage-2", point, &["fsck", "--verify"])?;
+        run_until_crash(&mut case, "storage-2", point, &["fsck", "--verify"])?;
         wait::until("it is replaced", || {
             case.cluster
                 .dfsctl(&["fsck", "--verify"])
@@ -144,10 +147,10 @@ fn a_bad_copy_is_set_aside_and_replaced_whatever_step_is_the_last() -> Result<()
 }
 
 #[test]
-fn the_last_copy_comes_back_from_quarantine_although_its_node_dies_over_it() -> Result<()> {
+fn last_replica_leaves_quarantine_despite_crash() -> Result<()> {
     let expected = [
-        "a corrupt copy was set aside",
-        "the last live copy of a chunk is bad",
+        "quarantined a corrupt replica",
+        "the last live replica of a chunk is corrupt",
     ];
     let mut case = Case::start(
         expected
@@ -161,7 +164,7 @@ fn the_last_copy_comes_back_from_quarantine_although_its_node_dies_over_it() -> 
             .iter()
             .try_for_each(|path| flip(path))?;
     }
-    // The command reports the bad copies. Its result does not matter.
+    // The command reports the corrupt replicas. Its result does not matter.
     case.cluster.dfsctl(&["fsck", "--verify"])?;
     let missing = |case: &Case, n| {
         case.cluster
@@ -169,26 +172,26 @@ fn the_last_copy_comes_back_from_quarantine_although_its_node_dies_over_it() -> 
             .is_ok_and(|status| status["chunks"]["missing"] == n)
     };
     wait::until("all are set aside", || missing(&case, 1))?;
-    // As if the cause of the error had passed. The node reads the copy again when it starts.
+    // Simulates a transient error. The node verifies the replica again when it starts.
     let kept = files::sh(
         "find \"$1/quarantine\" -name '*.bad'",
         &[&case.cluster.data_dir("storage-2")],
     )?;
     flip(Path::new(kept.trim()))?;
-    case.cluster.arm("storage-2", "copy-reinstated")?;
-    case.back("storage-2", "copy-reinstated")?;
-    wait::until("it counts again", || missing(&case, 0))?;
+    case.cluster.arm("storage-2", "replica-reinstated")?;
+    case.restart_after_crash("storage-2", "replica-reinstated")?;
+    wait::until("the replica is live again", || missing(&case, 0))?;
     case.finish()
 }
 
 #[test]
-fn a_scrub_goes_on_where_it_was() -> Result<()> {
+fn scrub_resumes_after_crash() -> Result<()> {
     let mut case = Case::start(builder())?;
     case.write_many(20)?;
     case.cluster.wait_healthy()?;
-    // The node dies when it records the progress of the first pass, or while it handles the order.
+    // The node dies when it checkpoints the first pass, or while it handles the scrub command.
     case.cluster.arm("storage-2", "scrub-verified")?;
-    die_of(
+    run_until_crash(
         &mut case,
         "storage-2",
         "scrub-verified",
@@ -209,22 +212,22 @@ fn a_scrub_goes_on_where_it_was() -> Result<()> {
 }
 
 #[test]
-fn a_bad_copy_is_replaced_although_the_leader_dies_over_it() -> Result<()> {
-    let mut case = Case::start(builder().expect_log("a corrupt copy was set aside"))?;
+fn corrupt_replica_is_replaced_despite_leader_crash() -> Result<()> {
+    let mut case = Case::start(builder().expect_log("quarantined a corrupt replica"))?;
     case.write_many(6)?;
     case.cluster.wait_healthy()?;
     let bad = chunks_of(&case.cluster, "storage-2")?
         .into_iter()
         .next()
         .context("a chunk")?;
-    case.cluster.arm("meta-1", "bad-copy-dropped")?;
+    case.cluster.arm("meta-1", "corrupt-replica-dropped")?;
     case.cluster.wait_alive(3)?;
     flip(&bad)?;
-    // The command reports the bad copy.
-    die_of(
+    // The command reports the corrupt replica.
+    run_until_crash(
         &mut case,
         "meta-1",
-        "bad-copy-dropped",
+        "corrupt-replica-dropped",
         &["fsck", "--verify"],
     )?;
     wait::until("it is found again and replaced", || {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use dfs_tests::{crash, wait};
 
-use super::{Case, back_in_any_order, builder};
+use super::{Case, restart_after_crashes, builder};
 
 #[test]
-fn a_chunk_is_stored_whole_or_not_at_all() -> Result<()> {
+fn chunk_write_is_atomic() -> Result<()> {
     let mut case = Case::start(builder())?;
     for (node, point) in [
         ("storage-1", "chunk-written"),
@@ -21,31 +21,32 @@ fn a_chunk_is_stored_whole_or_not_at_all() -> Result<()> {
 }
 
 #[test]
-fn an_upload_that_lost_its_primary_is_stored_anew_and_the_old_copies_go() -> Result<()> {
+fn primary_crash_retries_upload_and_deletes_orphans() -> Result<()> {
     let armed = [
         ("storage-1", "primary-stored"),
         ("storage-2", "quorum-stored"),
     ];
     let mut cluster = builder().describe()?;
-    // Set before the first start, because a node that was away does not become a primary for a while.
+    // Set before the first start, because a node that was down is not chosen as a primary for a
+    // while.
     for (node, point) in armed {
         cluster.node(node).set_env(crash::VARIABLE, Some(point));
     }
     cluster.start_all()?;
     let mut case = Case::over(cluster)?;
-    case.under_load(|cluster| back_in_any_order(cluster, armed.to_vec()))?;
+    case.under_load(|cluster| restart_after_crashes(cluster, armed.to_vec()))?;
     case.finish()
 }
 
 #[test]
-fn a_replica_that_dies_before_its_answer_costs_nothing() -> Result<()> {
+fn replica_crash_before_ack_is_harmless() -> Result<()> {
     let mut case = Case::start(builder())?;
     case.crash_while_writing("storage-3", "replica-stored")?;
     case.finish()
 }
 
 #[test]
-fn a_late_copy_that_its_primary_cannot_report_counts_all_the_same() -> Result<()> {
+fn late_replica_is_recorded_after_primary_crash() -> Result<()> {
     // The third node must count as slow, not as dead.
     let builder = builder()
         .meta_flag("--suspect", "60s")
@@ -53,31 +54,32 @@ fn a_late_copy_that_its_primary_cannot_report_counts_all_the_same() -> Result<()
     let mut case = Case::start(builder)?;
     let armed = ["storage-1", "storage-2"];
     for node in armed {
-        case.cluster.arm(node, "late-copy-stored")?;
+        case.cluster.arm(node, "late-replica-stored")?;
     }
     case.cluster.wait_alive(3)?;
     let mut died = None;
-    // A slow machine needs one of the longer limits to write the file, and then to store the late copy.
+    // A slow machine needs one of the longer limits to write the file, and then to store the late
+    // replica.
     for attempt in 2..=20 {
         let limit = Duration::from_millis(500) * attempt;
-        case.write_beside_a_slow_node("storage-3", limit, armed)?;
+        case.write_with_slow_node("storage-3", limit, armed)?;
         let ended = || {
             armed
                 .into_iter()
                 .find(|node| case.cluster.node(node).ended().is_some())
         };
-        died = wait::some_within("a primary has a late copy", limit, ended).ok();
+        died = wait::some_within("a primary has a late replica", limit, ended).ok();
         if died.is_some() {
             break;
         }
     }
     let died = died.map_or_else(|| "nobody".to_owned(), str::to_owned);
-    ensure!(died != "nobody", "no copy was late");
-    case.cluster.await_crash(&died, "late-copy-stored")?;
+    ensure!(died != "nobody", "no replica was late");
+    case.cluster.await_crash(&died, "late-replica-stored")?;
     // The other node must not die during the remaining checks.
     for node in armed.into_iter().filter(|node| *node != died) {
         match case.cluster.node(node).ended() {
-            Some(_) => case.cluster.await_crash(node, "late-copy-stored")?,
+            Some(_) => case.cluster.await_crash(node, "late-replica-stored")?,
             None => case.cluster.disarm(node)?,
         }
     }
@@ -85,29 +87,29 @@ fn a_late_copy_that_its_primary_cannot_report_counts_all_the_same() -> Result<()
 }
 
 #[test]
-fn what_was_removed_is_deleted_in_the_end_whoever_dies_on_the_way() -> Result<()> {
+fn deletion_survives_each_crash_point() -> Result<()> {
     let mut case = Case::start(builder().meta_flag("--trash-retention", "1s"))?;
     case.write_many(4)?;
     for (node, point) in [
         ("meta-1", "trash-dropped"),
         ("meta-1", "garbage-released"),
         ("storage-2", "chunks-deleted"),
-        ("meta-1", "deletion-heard"),
+        ("meta-1", "deletion-reported"),
     ] {
         case.write_many(2)?;
-        // Otherwise remains of the previous step could trigger the crash point.
-        case.until_tidy()?;
+        // Otherwise leftovers of the previous step could trigger the crash point.
+        case.wait_fully_collected()?;
         case.cluster.arm(node, point)?;
         case.cluster.wait_alive(3)?;
         case.remove()?;
         case.remove()?;
-        case.back(node, point)?;
+        case.restart_after_crash(node, point)?;
     }
     case.finish()
 }
 
 #[test]
-fn a_node_that_dies_while_it_stamps_its_disks_is_one_node() -> Result<()> {
+fn crash_while_writing_identity_files_keeps_one_identity() -> Result<()> {
     let mut cluster = builder().describe()?;
     let dir = cluster.data_dir("storage-1");
     let disks = ["d1", "d2"]
@@ -119,8 +121,8 @@ fn a_node_that_dies_while_it_stamps_its_disks_is_one_node() -> Result<()> {
     cluster.wait_alive(2)?;
     let node = cluster.node("storage-1");
     node.set_flag("--data-dir", &disks);
-    node.arm("directory-stamped")?;
-    node.await_crash("directory-stamped")?;
+    node.arm("volume-identity-written")?;
+    node.await_crash("volume-identity-written")?;
     cluster.start("storage-1")?;
     cluster.wait_alive(3)?;
     let nodes = cluster.status()?["nodes"].as_array().map_or(0, Vec::len);
@@ -133,13 +135,13 @@ fn a_node_that_dies_while_it_stamps_its_disks_is_one_node() -> Result<()> {
 }
 
 #[test]
-fn a_node_that_dies_while_it_joins_gets_one_number() -> Result<()> {
+fn crash_during_registration_keeps_one_node_id() -> Result<()> {
     let mut cluster = builder().describe()?;
     for node in ["meta-1", "storage-1", "storage-2"] {
         cluster.start(node)?;
     }
     cluster.wait_alive(2)?;
-    for point in ["identity-stamped", "node-registered"] {
+    for point in ["identity-written", "node-registered"] {
         let node = cluster.node("storage-3");
         node.arm(point)?;
         node.await_crash(point)?;

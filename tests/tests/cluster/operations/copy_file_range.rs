@@ -12,10 +12,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, refused};
+use super::{content, file, mounted, open, ensure_errno};
 
 #[test]
-fn what_cannot_be_copied() -> Result<()> {
+fn invalid_copies_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let from = mount.join("from");
     let to = mount.join("to");
@@ -33,25 +33,25 @@ fn what_cannot_be_copied() -> Result<()> {
     ensure!(content(&target)? == b"old");
     // A range beyond the end of the file is cut off.
     ensure!(copy(&source, &target, 99_990, 100)? == 10);
-    refused(
+    ensure_errno(
         Errno::BADF,
         copy(&source, &open(&to, OFlags::RDONLY)?, 0, 10),
     )?;
-    refused(
+    ensure_errno(
         Errno::BADF,
         copy(&open(&from, OFlags::WRONLY)?, &target, 0, 10),
     )?;
-    refused(
+    ensure_errno(
         Errno::BADF,
         copy(&source, &open(&to, OFlags::WRONLY | OFlags::APPEND)?, 0, 10),
     )?;
-    refused(
+    ensure_errno(
         Errno::ISDIR,
         copy(&open(mount.path(), OFlags::RDONLY)?, &target, 0, 10),
     )?;
     // Overlapping ranges of the same file.
     let both = open(&from, OFlags::RDWR)?;
-    refused(
+    ensure_errno(
         Errno::INVAL,
         copy_file_range(&both, Some(&mut 0), &both, Some(&mut 10), 100),
     )?;
@@ -93,8 +93,8 @@ fn to_and_from_another_file_system() -> Result<()> {
     // The standard library copies within the kernel if possible, and otherwise by reading and writing.
     std::io::copy(&mut File::open(here.path())?, &mut File::create(&path)?)?;
     ensure!(fs::read(&path)? == want);
-    let back = tempfile::NamedTempFile::new()?;
-    std::io::copy(&mut File::open(&path)?, &mut File::create(back.path())?)?;
-    ensure!(fs::read(back.path())? == want);
+    let restart_after_crash = tempfile::NamedTempFile::new()?;
+    std::io::copy(&mut File::open(&path)?, &mut File::create(restart_after_crash.path())?)?;
+    ensure!(fs::read(restart_after_crash.path())? == want);
     cluster.finish([mount])
 }

@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{STRANGER, as_stranger, content, mounted, open, refused, write_all};
+use super::{STRANGER, as_other_user, content, mounted, open, ensure_errno, write_all};
 
 const NEW: OFlags = OFlags::CREATE.union(OFlags::RDWR);
 
@@ -27,7 +27,7 @@ fn owner_mode_and_umask() -> Result<()> {
         ("000", 0o666),
         ("277", 0o400),
     ] {
-        let output = as_stranger(&format!("umask {umask}; : > \"$1\"/{umask}"), &dir)?;
+        let output = as_other_user(&format!("umask {umask}; : > \"$1\"/{umask}"), &dir)?;
         ensure!(output.status.success(), "{output:?}");
         let attr = fs::metadata(dir.join(umask))?;
         ensure!(
@@ -39,13 +39,13 @@ fn owner_mode_and_umask() -> Result<()> {
     // New files inherit the group of a directory with the set-group-id bit.
     chown(&dir, None, Some(99))?;
     fs::set_permissions(&dir, Permissions::from_mode(0o2777))?;
-    ensure!(as_stranger(": > \"$1\"/of-group", &dir)?.status.success());
+    ensure!(as_other_user(": > \"$1\"/of-group", &dir)?.status.success());
     ensure!(fs::metadata(dir.join("of-group"))?.gid() == 99);
     cluster.finish([mount])
 }
 
 #[test]
-fn the_maker_may_write_whatever_the_mode() -> Result<()> {
+fn creator_can_write_regardless_of_mode() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     let made = rustix::fs::open(&path, NEW | OFlags::EXCL, Mode::empty())?;
@@ -57,19 +57,19 @@ fn the_maker_may_write_whatever_the_mode() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_made() -> Result<()> {
+fn invalid_creations_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     fs::create_dir(mount.join("d"))?;
     super::file(&mount.join("f"), b"x")?;
     symlink("nowhere", mount.join("dangling"))?;
     for name in ["d", "f", "dangling"] {
-        refused(Errno::EXIST, open(&mount.join(name), NEW | OFlags::EXCL))?;
+        ensure_errno(Errno::EXIST, open(&mount.join(name), NEW | OFlags::EXCL))?;
     }
-    refused(Errno::ISDIR, open(&mount.join("d"), NEW))?;
-    refused(Errno::NOENT, open(&mount.join("missing/f"), NEW))?;
-    refused(Errno::NOTDIR, open(&mount.join("f/g"), NEW))?;
-    refused(Errno::NAMETOOLONG, open(&mount.join("n".repeat(256)), NEW))?;
-    refused(Errno::ISDIR, open(&mount.join("slash/"), NEW))?;
+    ensure_errno(Errno::ISDIR, open(&mount.join("d"), NEW))?;
+    ensure_errno(Errno::NOENT, open(&mount.join("missing/f"), NEW))?;
+    ensure_errno(Errno::NOTDIR, open(&mount.join("f/g"), NEW))?;
+    ensure_errno(Errno::NAMETOOLONG, open(&mount.join("n".repeat(256)), NEW))?;
+    ensure_errno(Errno::ISDIR, open(&mount.join("slash/"), NEW))?;
     // Opening a dangling link creates its target.
     drop(open(&mount.join("dangling"), NEW)?);
     ensure!(fs::symlink_metadata(mount.join("nowhere"))?.is_file());
@@ -78,7 +78,7 @@ fn what_cannot_be_made() -> Result<()> {
     fs::create_dir(&gone)?;
     let handle = open(&gone, OFlags::RDONLY | OFlags::DIRECTORY)?;
     fs::remove_dir(&gone)?;
-    refused(
+    ensure_errno(
         Errno::NOENT,
         rustix::fs::openat(&handle, "f", NEW, Mode::RWXU),
     )?;

@@ -12,7 +12,7 @@ use std::io::Write as _;
 use super::{file, mounted};
 
 #[test]
-fn a_mount_in_use_is_busy_and_goes_on() -> Result<()> {
+fn busy_mount_survives_umount() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let path = mount.join("f");
     let mut open = File::create(&path)?;
@@ -20,9 +20,9 @@ fn a_mount_in_use_is_busy_and_goes_on() -> Result<()> {
     let output = std::process::Command::new("umount")
         .arg(mount.path())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let output_text = String::from_utf8_lossy(&output.stderr);
     ensure!(
-        !output.status.success() && said.contains("busy"),
+        !output.status.success() && output_text.contains("busy"),
         "{output:?}"
     );
     open.write_all(b"second")?;
@@ -34,7 +34,7 @@ fn a_mount_in_use_is_busy_and_goes_on() -> Result<()> {
 }
 
 #[test]
-fn what_a_program_wrote_through_a_mapping_just_before_is_there() -> Result<()> {
+fn mapped_writes_survive_unmount() -> Result<()> {
     const PROGRAM: &str = "\
 import mmap, sys
 with open(sys.argv[1], 'r+b') as file:
@@ -58,7 +58,7 @@ memory.close()";
 }
 
 #[test]
-fn the_signal_to_end_leaves_what_is_mounted_there_by_now() -> Result<()> {
+fn sigterm_does_not_unmount_a_later_mount() -> Result<()> {
     let (cluster, mut first) = mounted()?;
     file(&first.join("f"), b"x")?;
     let open = File::open(first.join("f"))?;
@@ -80,7 +80,7 @@ fn the_signal_to_end_leaves_what_is_mounted_there_by_now() -> Result<()> {
 }
 
 #[test]
-fn after_umount_nothing_is_left_but_what_was_published() -> Result<()> {
+fn umount_leaves_only_committed_data() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     mount.stop()?;

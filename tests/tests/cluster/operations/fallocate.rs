@@ -9,7 +9,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, refused};
+use super::{content, file, mounted, open, ensure_errno};
 
 const KEEP: FallocateFlags = FallocateFlags::KEEP_SIZE;
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(KEEP);
@@ -54,28 +54,28 @@ fn ranges_of_every_kind() -> Result<()> {
 }
 
 #[test]
-fn what_is_refused() -> Result<()> {
+fn invalid_arguments_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"content")?;
     let both = open(&path, OFlags::RDWR)?;
-    refused(
+    ensure_errno(
         Errno::INVAL,
         fallocate(&both, FallocateFlags::empty(), 0, 0),
     )?;
-    refused(
+    ensure_errno(
         Errno::FBIG,
         fallocate(&both, FallocateFlags::empty(), i64::MAX as u64, 2),
     )?;
     for mode in [FallocateFlags::COLLAPSE_RANGE, FallocateFlags::INSERT_RANGE] {
-        refused(Errno::OPNOTSUPP, fallocate(&both, mode, 0, 4096))?;
+        ensure_errno(Errno::OPNOTSUPP, fallocate(&both, mode, 0, 4096))?;
     }
     // The kernel requires that a hole is punched with the flag that keeps the size.
-    refused(
+    ensure_errno(
         Errno::OPNOTSUPP,
         fallocate(&both, FallocateFlags::PUNCH_HOLE, 0, 10),
     )?;
-    refused(
+    ensure_errno(
         Errno::BADF,
         fallocate(open(&path, OFlags::RDONLY)?, FallocateFlags::empty(), 0, 10),
     )?;

@@ -8,7 +8,7 @@ use rustix::fs::OFlags;
 use super::{file, mounted, open, write_all};
 
 #[test]
-fn each_close_publishes_what_was_written_so_far() -> Result<()> {
+fn each_close_commits_dirty_data() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
@@ -24,7 +24,7 @@ fn each_close_publishes_what_was_written_so_far() -> Result<()> {
 }
 
 #[test]
-fn closing_what_was_not_written_changes_nothing() -> Result<()> {
+fn closing_clean_file_changes_nothing() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"content")?;

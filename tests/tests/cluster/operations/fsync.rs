@@ -9,7 +9,7 @@ use rustix::fs::{OFlags, fdatasync, fsync};
 use super::{file, mounted, open, write_all};
 
 #[test]
-fn what_was_synced_is_published_and_the_writer_goes_on() -> Result<()> {
+fn sync_commits_and_writes_continue() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let mut want = files::noise(1, CHUNK + 100);
@@ -30,7 +30,7 @@ fn what_was_synced_is_published_and_the_writer_goes_on() -> Result<()> {
 }
 
 #[test]
-fn each_write_with_o_sync_is_published() -> Result<()> {
+fn o_sync_commits_each_write() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     for (name, flag) in [("sync", OFlags::SYNC), ("dsync", OFlags::DSYNC)] {
@@ -45,7 +45,7 @@ fn each_write_with_o_sync_is_published() -> Result<()> {
 }
 
 #[test]
-fn whatever_is_open_can_be_synced() -> Result<()> {
+fn any_descriptor_can_be_synced() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;

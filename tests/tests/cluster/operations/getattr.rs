@@ -9,7 +9,7 @@ use rustix::fs::{FileType, Mode, OFlags, fstat, lstat, mknodat, stat};
 use super::{file, mounted, open, write_all};
 
 #[test]
-fn every_kind_is_told() -> Result<()> {
+fn every_file_type_is_reported() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let at = |name: &str| mount.join(name);
     fs::create_dir(at("dir"))?;

@@ -20,7 +20,7 @@ sys.stdin.read()
 ";
 
 #[test]
-fn the_holder_and_its_range_are_told() -> Result<()> {
+fn lock_holder_and_range_are_reported() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, &[0; 1000])?;

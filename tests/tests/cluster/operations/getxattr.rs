@@ -8,7 +8,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, refused, stranger_refused};
+use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
 fn sizes_and_buffers() -> Result<()> {
@@ -28,11 +28,11 @@ fn sizes_and_buffers() -> Result<()> {
         ensure!(get("user.a", value.len().max(1))? == (value.len(), value.to_vec()));
         ensure!(get("user.a", 65536)? == (value.len(), value.to_vec()));
     }
-    refused(Errno::RANGE, get("user.a", 100))?;
-    refused(Errno::NODATA, get("user.b", 100))?;
-    refused(Errno::OPNOTSUPP, get("nowhere.a", 100))?;
-    refused(Errno::RANGE, get(&format!("user.{}", "n".repeat(251)), 100))?;
-    refused(
+    ensure_errno(Errno::RANGE, get("user.a", 100))?;
+    ensure_errno(Errno::NODATA, get("user.b", 100))?;
+    ensure_errno(Errno::OPNOTSUPP, get("nowhere.a", 100))?;
+    ensure_errno(Errno::RANGE, get(&format!("user.{}", "n".repeat(251)), 100))?;
+    ensure_errno(
         Errno::NOENT,
         getxattr(mount.join("missing"), "user.a", &mut [0_u8; 8][..]),
     )?;
@@ -40,7 +40,7 @@ fn sizes_and_buffers() -> Result<()> {
 }
 
 #[test]
-fn of_directories_links_and_to_strangers() -> Result<()> {
+fn directories_symlinks_and_other_users() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let dir = mount.join("d");
     let link = mount.join("l");
@@ -59,6 +59,6 @@ fn of_directories_links_and_to_strangers() -> Result<()> {
     ));
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     let script = "python3 -c 'import os, sys; os.getxattr(sys.argv[1], \"user.a\")' \"$1\"";
-    stranger_refused("Permission denied", script, &dir)?;
+    ensure_denied_to_other_user("Permission denied", script, &dir)?;
     cluster.finish([mount])
 }

@@ -8,7 +8,7 @@ use dfs_tests::wait;
 use super::mounted;
 
 #[test]
-fn rights_are_checked_by_the_kernel_and_requests_are_large() -> Result<()> {
+fn kernel_checks_permissions_and_sends_large_requests() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let read_only = cluster.mount_with("ro")?;
     for (at, is_read_only) in [(&mount, false), (&read_only, true)] {

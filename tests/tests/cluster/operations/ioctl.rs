@@ -6,17 +6,17 @@ use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{file, mounted, open, refused};
+use super::{file, mounted, open, ensure_errno};
 
 #[test]
-fn what_is_not_offered_is_refused_and_not_pretended() -> Result<()> {
+fn unsupported_ioctls_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let from = mount.join("from");
     let to = mount.join("to");
     let want = files::noise(1, 200_000);
     file(&from, &want)?;
     let source = open(&from, OFlags::RDONLY)?;
-    refused(Errno::NOTTY, rustix::fs::ioctl_getflags(&source))?;
+    ensure_errno(Errno::NOTTY, rustix::fs::ioctl_getflags(&source))?;
     let target = open(&to, OFlags::CREATE | OFlags::WRONLY)?;
     let outcome = rustix::fs::ioctl_ficlone(&target, &source);
     ensure!(

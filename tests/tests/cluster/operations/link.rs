@@ -8,10 +8,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, refused, stranger_refused, when_told, write_all};
+use super::{file, mounted, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
 
 #[test]
-fn what_cannot_be_linked() -> Result<()> {
+fn invalid_links_fail() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let f = mount.join("f");
@@ -19,24 +19,24 @@ fn what_cannot_be_linked() -> Result<()> {
     file(&f, b"x")?;
     fs::create_dir(&d)?;
     for taken in [&f, &d] {
-        refused(Errno::EXIST, link(&f, taken))?;
+        ensure_errno(Errno::EXIST, link(&f, taken))?;
     }
-    refused(Errno::PERM, link(&d, mount.join("e")))?;
-    refused(Errno::NOENT, link(mount.join("missing"), mount.join("e")))?;
-    refused(Errno::NOENT, link(&f, mount.join("missing/e")))?;
-    refused(Errno::NOTDIR, link(&f, f.join("e")))?;
-    refused(Errno::NAMETOOLONG, link(&f, mount.join("n".repeat(256))))?;
+    ensure_errno(Errno::PERM, link(&d, mount.join("e")))?;
+    ensure_errno(Errno::NOENT, link(mount.join("missing"), mount.join("e")))?;
+    ensure_errno(Errno::NOENT, link(&f, mount.join("missing/e")))?;
+    ensure_errno(Errno::NOTDIR, link(&f, f.join("e")))?;
+    ensure_errno(Errno::NAMETOOLONG, link(&f, mount.join("n".repeat(256))))?;
     // Two mounts of the same cluster are different file systems.
-    refused(Errno::XDEV, link(&f, other.join("e")))?;
-    // Refused by the permissions of the directory, or before that by the kernel's protection of hard links to files of
-    // others.
-    stranger_refused("ermi", "ln \"$1\"/f \"$1\"/e", mount.path())?;
+    ensure_errno(Errno::XDEV, link(&f, other.join("e")))?;
+    // Denied by the permissions of the directory, or before that by the kernel's
+    // `protected_hardlinks`.
+    ensure_denied_to_other_user("ermi", "ln \"$1\"/f \"$1\"/e", mount.path())?;
     ensure!(stat(&f)?.st_nlink == 1);
     cluster.finish([mount, other])
 }
 
 #[test]
-fn a_name_more_changes_the_count_and_the_change_time() -> Result<()> {
+fn link_updates_nlink_and_ctime() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let f = mount.join("f");
     let g = mount.join("g");
@@ -66,17 +66,17 @@ fn a_name_more_changes_the_count_and_the_change_time() -> Result<()> {
 }
 
 #[test]
-fn a_published_file_that_is_being_written_gets_a_second_name() -> Result<()> {
+fn committed_file_can_be_linked_while_written() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let f = mount.join("f");
     let g = mount.join("g");
     file(&f, b"old")?;
-    let reading = when_told("cat \"$@\"", &[&f, &g, &other.join("g")])?;
+    let reading = start_gated_script("cat \"$@\"", &[&f, &g, &other.join("g")])?;
     let writer = open(&f, OFlags::RDWR)?;
     write_all(&writer, b"new", 0)?;
     link(&f, &g)?;
-    // Other programs read the published content, through either name and on any mount.
+    // Other processes read the committed content, through either name and on any mount.
     let read = reading.wait_with_output()?;
     ensure!(read.stdout == b"oldoldold", "{read:?}");
     drop(writer);

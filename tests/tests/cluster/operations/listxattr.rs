@@ -6,7 +6,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_stranger, file, mounted, refused};
+use super::{as_other_user, file, mounted, ensure_errno};
 
 #[test]
 fn all_names_and_no_others() -> Result<()> {
@@ -33,20 +33,20 @@ fn all_names_and_no_others() -> Result<()> {
         setxattr(&path, name, b"v", XattrFlags::empty())?;
     }
     ensure!(list()? == want);
-    refused(Errno::RANGE, listxattr(&path, &mut [0_u8; 20][..]))?;
-    refused(
+    ensure_errno(Errno::RANGE, listxattr(&path, &mut [0_u8; 20][..]))?;
+    ensure_errno(
         Errno::NOENT,
         listxattr(mount.join("missing"), &mut [0_u8; 20][..]),
     )?;
     // Only root sees the attributes of the `trusted` namespace.
-    let told = as_stranger(
+    let response = as_other_user(
         "python3 -c 'import os, sys; print(*os.listxattr(sys.argv[1]))' \"$1\"",
         &path,
     )?;
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
+    let response = String::from_utf8_lossy(&response.stdout).into_owned();
     ensure!(
-        told.contains("user.07") && !told.contains("trusted.c"),
-        "{told}"
+        response.contains("user.07") && !response.contains("trusted.c"),
+        "{response}"
     );
     for name in want.drain(1..) {
         removexattr(&path, &name)?;

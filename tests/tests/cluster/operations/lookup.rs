@@ -9,23 +9,23 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, refused};
+use super::{file, mounted, ensure_errno};
 
 #[test]
-fn names_that_are_not_there() -> Result<()> {
+fn missing_names_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
-    refused(Errno::NOENT, stat(mount.join("missing")))?;
-    refused(Errno::NOENT, stat(mount.join("missing/below")))?;
-    refused(Errno::NOENT, stat(mount.join("F")))?;
-    refused(Errno::NOTDIR, stat(mount.join("f/below")))?;
-    refused(Errno::NOTDIR, stat(mount.join("f/")))?;
-    refused(Errno::NAMETOOLONG, stat(mount.join("n".repeat(256))))?;
+    ensure_errno(Errno::NOENT, stat(mount.join("missing")))?;
+    ensure_errno(Errno::NOENT, stat(mount.join("missing/below")))?;
+    ensure_errno(Errno::NOENT, stat(mount.join("F")))?;
+    ensure_errno(Errno::NOTDIR, stat(mount.join("f/below")))?;
+    ensure_errno(Errno::NOTDIR, stat(mount.join("f/")))?;
+    ensure_errno(Errno::NAMETOOLONG, stat(mount.join("n".repeat(256))))?;
     cluster.finish([mount])
 }
 
 #[test]
-fn dots_lead_here_and_up() -> Result<()> {
+fn dot_and_dotdot_resolve() -> Result<()> {
     let (cluster, mount) = mounted()?;
     fs::create_dir_all(mount.join("a/b"))?;
     let inode = |name: &str| stat(mount.join(name)).map(|attr| attr.st_ino);
@@ -46,7 +46,7 @@ fn a_name_that_was_missing_is_found_once_it_is_there() -> Result<()> {
     for (maker, seeker) in [(&mount, &mount), (&other, &mount), (&mount, &other)] {
         let made = maker.join("f");
         let sought = seeker.join("f");
-        refused(Errno::NOENT, stat(&sought))?;
+        ensure_errno(Errno::NOENT, stat(&sought))?;
         file(&made, b"x")?;
         wait::within("the name is found", wait::SEEN_WITHIN, || {
             stat(&sought).is_ok()
@@ -60,7 +60,7 @@ fn a_name_that_was_missing_is_found_once_it_is_there() -> Result<()> {
 }
 
 #[test]
-fn a_name_that_now_means_another_file_leads_to_that() -> Result<()> {
+fn replaced_name_resolves_to_new_inode() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     file(&mount.join("a"), b"a")?;

@@ -7,10 +7,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, refused, write_all};
+use super::{file, mounted, open, ensure_errno, write_all};
 
 #[test]
-fn from_the_start_from_here_and_from_the_end() -> Result<()> {
+fn seek_set_cur_and_end() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, &[5; 1000])?;
@@ -24,8 +24,8 @@ fn from_the_start_from_here_and_from_the_end() -> Result<()> {
     ] {
         ensure!(seek(&handle, to)? == at, "{to:?}");
     }
-    refused(Errno::INVAL, seek(&handle, SeekFrom::Current(-1)))?;
-    refused(Errno::INVAL, seek(&handle, SeekFrom::End(-1001)))?;
+    ensure_errno(Errno::INVAL, seek(&handle, SeekFrom::Current(-1)))?;
+    ensure_errno(Errno::INVAL, seek(&handle, SeekFrom::End(-1001)))?;
     // The end of the file is as seen by the mount, even while the file is being written.
     let writer = open(&path, OFlags::WRONLY)?;
     write_all(&writer, b"x", 1999)?;
@@ -50,9 +50,9 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
         ensure!(seek(handle, SeekFrom::Hole(0))? == 0);
         ensure!(seek(handle, SeekFrom::Hole(2 * chunk))? == 3 * chunk);
         ensure!(seek(handle, SeekFrom::Hole(size - 1))? == size - 1);
-        refused(Errno::NXIO, seek(handle, SeekFrom::Data(3 * chunk)))?;
-        refused(Errno::NXIO, seek(handle, SeekFrom::Data(size)))?;
-        refused(Errno::NXIO, seek(handle, SeekFrom::Hole(size)))
+        ensure_errno(Errno::NXIO, seek(handle, SeekFrom::Data(3 * chunk)))?;
+        ensure_errno(Errno::NXIO, seek(handle, SeekFrom::Data(size)))?;
+        ensure_errno(Errno::NXIO, seek(handle, SeekFrom::Hole(size)))
     };
     check(&writer)?;
     drop(writer);
@@ -68,7 +68,7 @@ fn data_and_holes_before_and_after_the_close() -> Result<()> {
         ) == (1, 4)
     );
     file(&mount.join("empty"), b"")?;
-    refused(
+    ensure_errno(
         Errno::NXIO,
         seek(
             open(&mount.join("empty"), OFlags::RDONLY)?,

@@ -11,32 +11,32 @@ use rustix::{
     io::Errno,
 };
 
-use super::{STRANGER, as_stranger, file, mounted, open, refused, stranger_refused};
+use super::{STRANGER, as_other_user, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
-fn what_cannot_be_made() -> Result<()> {
+fn invalid_creations_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     symlink("nowhere", mount.join("dangling"))?;
     for taken in ["f", "d", "d/.", "dangling", ""] {
-        refused(Errno::EXIST, mkdir(mount.join(taken), Mode::RWXU))?;
+        ensure_errno(Errno::EXIST, mkdir(mount.join(taken), Mode::RWXU))?;
     }
-    refused(Errno::NOENT, mkdir(mount.join("missing/d"), Mode::RWXU))?;
-    refused(Errno::NOTDIR, mkdir(mount.join("f/d"), Mode::RWXU))?;
-    refused(
+    ensure_errno(Errno::NOENT, mkdir(mount.join("missing/d"), Mode::RWXU))?;
+    ensure_errno(Errno::NOTDIR, mkdir(mount.join("f/d"), Mode::RWXU))?;
+    ensure_errno(
         Errno::NAMETOOLONG,
         mkdir(mount.join("n".repeat(256)), Mode::RWXU),
     )?;
-    stranger_refused("Permission denied", "mkdir \"$1\"/s", mount.path())?;
+    ensure_denied_to_other_user("Permission denied", "mkdir \"$1\"/s", mount.path())?;
     let gone = open(&mount.join("d"), OFlags::RDONLY)?;
     fs::remove_dir(mount.join("d"))?;
-    refused(Errno::NOENT, mkdirat(&gone, "below", Mode::RWXU))?;
+    ensure_errno(Errno::NOENT, mkdirat(&gone, "below", Mode::RWXU))?;
     cluster.finish([mount])
 }
 
 #[test]
-fn mode_owner_group_and_what_changes_above() -> Result<()> {
+fn mode_owner_group_and_parent_attributes() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let top = mount.join("top");
     fs::create_dir(&top)?;
@@ -44,7 +44,7 @@ fn mode_owner_group_and_what_changes_above() -> Result<()> {
     fs::set_permissions(&top, Permissions::from_mode(0o2777))?;
     let before = stat(&top)?;
     ensure!(
-        as_stranger("umask 027; mkdir \"$1\"/d", &top)?
+        as_other_user("umask 027; mkdir \"$1\"/d", &top)?
             .status
             .success()
     );
@@ -63,7 +63,7 @@ fn mode_owner_group_and_what_changes_above() -> Result<()> {
 }
 
 #[test]
-fn of_many_who_make_one_directory_one_succeeds() -> Result<()> {
+fn concurrent_mkdir_has_one_winner() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     for round in 0..10 {

@@ -16,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, refused};
+use super::{file, mounted, open, ensure_errno};
 
 #[test]
 fn pipes_and_sockets_carry_bytes() -> Result<()> {
@@ -36,9 +36,9 @@ fn pipes_and_sockets_carry_bytes() -> Result<()> {
     let listener = UnixListener::bind(&socket)?;
     ensure!(fs::symlink_metadata(&socket)?.file_type().is_socket());
     UnixStream::connect(&socket)?.write_all(b"through the socket")?;
-    let mut told = String::new();
-    listener.accept()?.0.read_to_string(&mut told)?;
-    ensure!(told == "through the socket");
+    let mut response = String::new();
+    listener.accept()?.0.read_to_string(&mut response)?;
+    ensure!(response == "through the socket");
     drop(listener);
     mount.remount()?;
     ensure!(fs::symlink_metadata(&pipe)?.file_type().is_fifo());
@@ -65,7 +65,7 @@ fn devices_and_plain_files() -> Result<()> {
         );
         ensure!(attr.st_mode & 0o7777 == 0o600, "{name}: {attr:?}");
     }
-    refused(Errno::ACCESS, open(&mount.join("null"), OFlags::WRONLY))?; // the mount is nodev
+    ensure_errno(Errno::ACCESS, open(&mount.join("null"), OFlags::WRONLY))?; // the mount is nodev
     ensure!(lstat(mount.join("null"))?.st_size == 0);
     fs::write(mount.join("plain"), b"content")?;
     ensure!(fs::read(mount.join("plain"))? == b"content");
@@ -73,14 +73,14 @@ fn devices_and_plain_files() -> Result<()> {
 }
 
 #[test]
-fn what_is_refused() -> Result<()> {
+fn invalid_arguments_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     let make = |name: &str| mknodat(CWD, mount.join(name), FileType::Fifo, Mode::RUSR, 0);
-    refused(Errno::EXIST, make("f"))?;
-    refused(Errno::NOENT, make("missing/p"))?;
-    refused(Errno::NOTDIR, make("f/p"))?;
-    refused(Errno::NAMETOOLONG, make(&"n".repeat(256)))?;
+    ensure_errno(Errno::EXIST, make("f"))?;
+    ensure_errno(Errno::NOENT, make("missing/p"))?;
+    ensure_errno(Errno::NOTDIR, make("f/p"))?;
+    ensure_errno(Errno::NAMETOOLONG, make(&"n".repeat(256)))?;
     ensure!(
         mknodat(CWD, mount.join("d"), FileType::Directory, Mode::RUSR, 0).is_err(),
         "directories are made by mkdir"

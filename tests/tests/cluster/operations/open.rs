@@ -14,10 +14,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, refused, stranger_refused, when_told, write_all};
+use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, start_gated_script, write_all};
 
 #[test]
-fn what_cannot_be_opened() -> Result<()> {
+fn invalid_opens_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
@@ -37,17 +37,17 @@ fn what_cannot_be_opened() -> Result<()> {
         ("pipe", OFlags::WRONLY | OFlags::NONBLOCK, Errno::NXIO),
         ("socket", OFlags::RDONLY, Errno::NXIO),
     ] {
-        refused(errno, open(&mount.join(name), flags))
+        ensure_errno(errno, open(&mount.join(name), flags))
             .map_err(|error| error.context(format!("{name} {flags:?}")))?;
     }
     fs::set_permissions(mount.join("f"), Permissions::from_mode(0o640))?;
-    stranger_refused("Permission denied", "cat \"$1\"", &mount.join("f"))?;
-    stranger_refused("ermission denied", "echo more >> \"$1\"", &mount.join("f"))?;
+    ensure_denied_to_other_user("Permission denied", "cat \"$1\"", &mount.join("f"))?;
+    ensure_denied_to_other_user("ermission denied", "echo more >> \"$1\"", &mount.join("f"))?;
     cluster.finish([mount])
 }
 
 #[test]
-fn a_descriptor_does_what_it_was_opened_for() -> Result<()> {
+fn access_mode_is_enforced() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"content")?;
@@ -55,9 +55,9 @@ fn a_descriptor_does_what_it_was_opened_for() -> Result<()> {
     let writer = open(&path, OFlags::WRONLY)?;
     let place = open(&path, OFlags::PATH)?;
     let mut room = [0_u8; 4];
-    refused(Errno::BADF, rustix::io::pwrite(&reader, b"x", 0))?;
-    refused(Errno::BADF, rustix::io::pread(&writer, &mut room[..], 0))?;
-    refused(Errno::BADF, rustix::io::pread(&place, &mut room[..], 0))?;
+    ensure_errno(Errno::BADF, rustix::io::pwrite(&reader, b"x", 0))?;
+    ensure_errno(Errno::BADF, rustix::io::pread(&writer, &mut room[..], 0))?;
+    ensure_errno(Errno::BADF, rustix::io::pread(&place, &mut room[..], 0))?;
     ensure!(fstat(&place)?.st_size == 7);
     ensure!(content(&reader)? == b"content");
     cluster.finish([mount])
@@ -90,7 +90,7 @@ fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()>
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     file(&mount.join("log"), b"one")?;
-    let tar = |mount: &Mount| when_told("exec tar -C \"$1\" -cf - log", &[mount.path()]);
+    let tar = |mount: &Mount| start_gated_script("exec tar -C \"$1\" -cf - log", &[mount.path()]);
     let backups = [(tar(&mount)?, "one more"), (tar(&other)?, "one")];
     let writer = open(&mount.join("log"), OFlags::WRONLY | OFlags::APPEND)?;
     write_all(&writer, b" more", 0)?;
@@ -110,7 +110,7 @@ fn a_backup_on_the_mount_of_the_writer_has_all_that_was_appended() -> Result<()>
 }
 
 #[test]
-fn who_opens_again_what_it_is_writing_reads_that() -> Result<()> {
+fn writer_reads_own_data_through_second_open() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"old content")?;
@@ -133,7 +133,7 @@ fn programs_run_from_the_mount_and_are_busy_meanwhile() -> Result<()> {
     let script = mount.join("script");
     fs::copy("/bin/sleep", &program)?;
     let mut child = Command::new(&program).arg("60").spawn()?;
-    refused(Errno::TXTBSY, open(&program, OFlags::WRONLY))?;
+    ensure_errno(Errno::TXTBSY, open(&program, OFlags::WRONLY))?;
     child.kill()?;
     child.wait()?;
     drop(open(&program, OFlags::WRONLY)?);

@@ -11,19 +11,19 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, refused, stranger_refused};
+use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 
 #[test]
-fn what_is_no_directory_or_not_to_be_read() -> Result<()> {
+fn non_directory_or_unreadable_directory_fails() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
-    refused(Errno::NOTDIR, open(&mount.join("f"), DIRECTORY))?;
-    refused(Errno::NOENT, open(&mount.join("missing"), DIRECTORY))?;
+    ensure_errno(Errno::NOTDIR, open(&mount.join("f"), DIRECTORY))?;
+    ensure_errno(Errno::NOENT, open(&mount.join("missing"), DIRECTORY))?;
     fs::set_permissions(mount.join("d"), Permissions::from_mode(0o711))?;
-    stranger_refused("Permission denied", "ls \"$1\"", &mount.join("d"))?;
+    ensure_denied_to_other_user("Permission denied", "ls \"$1\"", &mount.join("d"))?;
     cluster.finish([mount])
 }
 
@@ -46,8 +46,9 @@ fn an_open_directory_is_followed_when_it_moves_and_is_empty_when_it_is_gone() ->
     };
     ensure!(names(&handle)? == ["f"]);
     fs::remove_dir_all(mount.join("moved"))?;
-    refused(Errno::STALE, fstat(&handle))?;
-    // Linux 7.3 answers this itself, as for a local directory. Linux 6.18 first asks for the directory's attributes.
+    ensure_errno(Errno::STALE, fstat(&handle))?;
+    // Linux 7.3 handles this itself, as for a local directory. Linux 6.18 first requests the
+    // directory's attributes.
     let opened = openat(&handle, "f", OFlags::RDONLY, Mode::empty());
     ensure!(
         matches!(opened, Err(Errno::NOENT | Errno::STALE)),

@@ -6,7 +6,7 @@ use dfs_tests::files;
 use super::{file, mounted};
 
 #[test]
-fn a_file_is_ready_for_whoever_asks() -> Result<()> {
+fn file_is_always_ready() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
@@ -20,7 +20,7 @@ epoll = select.epoll()
 epoll.register(file)
 print(len(epoll.poll(10)))
 ' \"$1\"";
-    let told = files::sh(script, &[&path])?;
-    ensure!(told == "1 1 0\n1\n", "{told}");
+    let response = files::sh(script, &[&path])?;
+    ensure!(response == "1 1 0\n1\n", "{response}");
     cluster.finish([mount])
 }

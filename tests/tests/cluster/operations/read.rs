@@ -9,10 +9,10 @@ use rustix::{
     io::{Errno, pread, preadv},
 };
 
-use super::{content, file, mounted, open, refused, write_all};
+use super::{content, file, mounted, open, ensure_errno, write_all};
 
 #[test]
-fn at_the_end_over_it_and_far_behind_it() -> Result<()> {
+fn reads_at_across_and_past_eof() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     let want = files::noise(1, CHUNK + 1000);
@@ -48,20 +48,20 @@ fn at_the_end_over_it_and_far_behind_it() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_read() -> Result<()> {
+fn invalid_reads_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
     let mut room = [0_u8; 8];
-    refused(
+    ensure_errno(
         Errno::BADF,
         pread(open(&path, OFlags::WRONLY)?, &mut room[..], 0),
     )?;
-    refused(
+    ensure_errno(
         Errno::ISDIR,
         pread(open(mount.path(), OFlags::RDONLY)?, &mut room[..], 0),
     )?;
-    refused(
+    ensure_errno(
         Errno::INVAL,
         pread(open(&path, OFlags::RDONLY)?, &mut room[..], 1 << 63),
     )?;
@@ -69,7 +69,7 @@ fn what_cannot_be_read() -> Result<()> {
 }
 
 #[test]
-fn who_reads_while_another_handle_writes_or_cuts() -> Result<()> {
+fn read_during_write_or_truncate_by_another_handle() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"0123456789")?;

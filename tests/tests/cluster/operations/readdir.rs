@@ -68,7 +68,7 @@ fn each_entry_has_its_kind_and_inode() -> Result<()> {
 }
 
 #[test]
-fn rewinding_shows_what_is_new() -> Result<()> {
+fn rewinddir_shows_new_entries() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -84,7 +84,7 @@ fn rewinding_shows_what_is_new() -> Result<()> {
 }
 
 #[test]
-fn a_place_that_was_remembered_is_found_again_although_entries_went() -> Result<()> {
+fn seekdir_position_survives_removals() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;

@@ -21,7 +21,7 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let attr = entry.metadata()?;
-        let told = (
+        let response = (
             attr.ino(),
             attr.mode(),
             attr.nlink(),
@@ -29,7 +29,7 @@ fn listed(dir: &Path) -> Result<BTreeMap<String, Attributes>> {
             attr.mtime(),
             attr.mtime_nsec(),
         );
-        all.insert(entry.file_name().to_string_lossy().into_owned(), told);
+        all.insert(entry.file_name().to_string_lossy().into_owned(), response);
     }
     Ok(all)
 }
@@ -54,7 +54,7 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
     let mut alone = BTreeMap::new();
     for name in cold.keys() {
         let attr = fs::symlink_metadata(elsewhere.join(name))?;
-        let told = (
+        let response = (
             attr.ino(),
             attr.mode(),
             attr.nlink(),
@@ -62,7 +62,7 @@ fn attributes_of_a_listing_are_those_of_stat() -> Result<()> {
             attr.mtime(),
             attr.mtime_nsec(),
         );
-        alone.insert(name.clone(), told);
+        alone.insert(name.clone(), response);
     }
     ensure!(alone == cold && cold.len() == 303);
     ensure!(cold["f7"].2 == 2 && cold["sub"].2 == 3);
@@ -83,7 +83,7 @@ fn a_file_that_is_being_written_has_the_size_that_its_mount_sees() -> Result<()>
     let sizes = |dir: &Path| -> Result<Vec<(String, u64)>> {
         Ok(listed(dir)?
             .into_iter()
-            .map(|(name, told)| (name, told.3))
+            .map(|(name, response)| (name, response.3))
             .collect())
     };
     ensure!(

@@ -5,10 +5,10 @@ use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, os::unix::fs::symlink};
 use anyhow::{Result, ensure};
 use rustix::{fs::readlink, io::Errno};
 
-use super::{file, mounted, refused};
+use super::{file, mounted, ensure_errno};
 
 #[test]
-fn targets_come_back_byte_by_byte() -> Result<()> {
+fn target_round_trips_exactly() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     let long = vec![b'x'; 4095];
     let targets: [&[u8]; 7] = [
@@ -39,12 +39,12 @@ fn targets_come_back_byte_by_byte() -> Result<()> {
 }
 
 #[test]
-fn what_is_no_link() -> Result<()> {
+fn non_symlink_returns_einval() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
-    refused(Errno::INVAL, readlink(mount.join("f"), Vec::new()))?;
-    refused(Errno::INVAL, readlink(mount.path(), Vec::new()))?;
-    refused(Errno::NOENT, readlink(mount.join("missing"), Vec::new()))?;
-    refused(Errno::NOTDIR, readlink(mount.join("f/below"), Vec::new()))?;
+    ensure_errno(Errno::INVAL, readlink(mount.join("f"), Vec::new()))?;
+    ensure_errno(Errno::INVAL, readlink(mount.path(), Vec::new()))?;
+    ensure_errno(Errno::NOENT, readlink(mount.join("missing"), Vec::new()))?;
+    ensure_errno(Errno::NOTDIR, readlink(mount.join("f/below"), Vec::new()))?;
     cluster.finish([mount])
 }

@@ -12,7 +12,7 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 use super::{content, file, mounted, open};
 
 #[test]
-fn a_removed_file_is_readable_until_then_and_gives_its_space_back() -> Result<()> {
+fn unlinked_file_is_readable_until_release_then_freed() -> Result<()> {
     let mut cluster = dfs_tests::Cluster::builder()
         .meta_flag("--trash-retention", "0")
         .start()?;
@@ -48,7 +48,7 @@ fn a_lock_of_the_open_file_ends_with_its_last_descriptor() -> Result<()> {
     flock(&first, FlockOperation::NonBlockingLockExclusive)?;
     let second = rustix::io::dup(&first)?;
     drop(first);
-    super::refused(
+    super::ensure_errno(
         rustix::io::Errno::WOULDBLOCK,
         flock(&rival, FlockOperation::NonBlockingLockExclusive),
     )?;

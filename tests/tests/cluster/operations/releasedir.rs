@@ -8,7 +8,7 @@ use dfs_tests::files;
 use super::{file, mounted};
 
 #[test]
-fn listings_that_were_broken_off_cost_nothing_afterwards() -> Result<()> {
+fn abandoned_listings_do_not_leak() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -25,7 +25,7 @@ fn listings_that_were_broken_off_cost_nothing_afterwards() -> Result<()> {
         Ok(line
             .split_whitespace()
             .nth(1)
-            .context("a figure")?
+            .context("a number")?
             .parse()?)
     };
     let broken_off = |count: usize| -> Result<()> {

@@ -6,10 +6,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, refused, stranger_refused};
+use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
-fn what_is_there_goes_once() -> Result<()> {
+fn attribute_is_removed_once() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
@@ -17,17 +17,17 @@ fn what_is_there_goes_once() -> Result<()> {
     setxattr(&path, "user.a", b"v", XattrFlags::empty())?;
     let before = stat(&path)?;
     let script = "python3 -c 'import os, sys; os.removexattr(sys.argv[1], \"user.a\")' \"$1\"";
-    stranger_refused("Permission denied", script, &path)?;
+    ensure_denied_to_other_user("Permission denied", script, &path)?;
     removexattr(&path, "user.a")?;
     let after = stat(&path)?;
     ensure!((after.st_ctime, after.st_ctime_nsec) > (before.st_ctime, before.st_ctime_nsec));
     for at in [&path, &other.join("f")] {
-        refused(Errno::NODATA, getxattr(at, "user.a", &mut [0_u8; 8][..]))?;
-        refused(Errno::NODATA, removexattr(at, "user.a"))?;
+        ensure_errno(Errno::NODATA, getxattr(at, "user.a", &mut [0_u8; 8][..]))?;
+        ensure_errno(Errno::NODATA, removexattr(at, "user.a"))?;
     }
-    refused(Errno::OPNOTSUPP, removexattr(&path, "nowhere.a"))?;
-    refused(Errno::NOENT, removexattr(mount.join("missing"), "user.a"))?;
+    ensure_errno(Errno::OPNOTSUPP, removexattr(&path, "nowhere.a"))?;
+    ensure_errno(Errno::NOENT, removexattr(mount.join("missing"), "user.a"))?;
     // Attributes provided by the mount itself cannot be removed.
-    refused(Errno::PERM, removexattr(&path, "user.dfs.sha256"))?;
+    ensure_errno(Errno::PERM, removexattr(&path, "user.dfs.sha256"))?;
     cluster.finish([mount, other])
 }

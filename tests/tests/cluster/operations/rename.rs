@@ -1,5 +1,5 @@
-//! rename(2), renameat2(2): calls that are refused or have no effect. The module `rename` of the parent directory tests
-//! the others.
+//! rename(2), renameat2(2): calls that fail or have no effect. The module `rename` of the parent
+//! directory tests the others.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -9,10 +9,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{content, file, mounted, open, refused, stranger_refused};
+use super::{content, file, mounted, open, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
-fn what_cannot_be_renamed() -> Result<()> {
+fn invalid_renames_fail() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let at = |name: &str| mount.join(name);
@@ -31,24 +31,24 @@ fn what_cannot_be_renamed() -> Result<()> {
         ("f/", "x", Errno::NOTDIR),
         ("f", "x/", Errno::NOTDIR),
     ] {
-        refused(errno, rename(at(from), at(to)))
+        ensure_errno(errno, rename(at(from), at(to)))
             .map_err(|error| error.context(format!("{from} to {to}")))?;
     }
-    refused(Errno::NAMETOOLONG, rename(at("f"), at(&"n".repeat(256))))?;
-    refused(Errno::XDEV, rename(at("f"), other.join("x")))?;
+    ensure_errno(Errno::NAMETOOLONG, rename(at("f"), at(&"n".repeat(256))))?;
+    ensure_errno(Errno::XDEV, rename(at("f"), other.join("x")))?;
     let with = |from: &str, to: &str, flags| renameat_with(CWD, at(from), CWD, at(to), flags);
-    refused(Errno::EXIST, with("f", "empty", RenameFlags::NOREPLACE))?;
-    refused(Errno::NOENT, with("f", "missing", RenameFlags::EXCHANGE))?;
-    refused(
+    ensure_errno(Errno::EXIST, with("f", "empty", RenameFlags::NOREPLACE))?;
+    ensure_errno(Errno::NOENT, with("f", "missing", RenameFlags::EXCHANGE))?;
+    ensure_errno(
         Errno::INVAL,
         with("full", "full/below", RenameFlags::EXCHANGE),
     )?;
-    refused(
+    ensure_errno(
         Errno::INVAL,
         with("f", "x", RenameFlags::NOREPLACE | RenameFlags::EXCHANGE),
     )?;
-    refused(Errno::INVAL, with("f", "x", RenameFlags::WHITEOUT))?;
-    stranger_refused("ermission denied", "mv \"$1\"/f \"$1\"/x", mount.path())?;
+    ensure_errno(Errno::INVAL, with("f", "x", RenameFlags::WHITEOUT))?;
+    ensure_denied_to_other_user("ermission denied", "mv \"$1\"/f \"$1\"/x", mount.path())?;
     ensure!(dfs_tests::files::names(mount.path())? == ["empty", "f", "full"]);
     cluster.finish([mount, other])
 }
@@ -74,7 +74,7 @@ fn names_of_one_file_and_a_name_onto_itself() -> Result<()> {
 }
 
 #[test]
-fn times_and_counts_above() -> Result<()> {
+fn parent_times_and_link_counts() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let from = mount.join("from");
     let to = mount.join("to");

@@ -8,10 +8,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, open, refused, stranger_refused, write_all};
+use super::{file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all};
 
 #[test]
-fn what_cannot_be_removed() -> Result<()> {
+fn invalid_removals_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let at = |name: &str| mount.join(name);
     file(&at("f"), b"x")?;
@@ -27,15 +27,15 @@ fn what_cannot_be_removed() -> Result<()> {
         ("full/below/..", Errno::NOTEMPTY),
         ("", Errno::BUSY),
     ] {
-        refused(errno, rmdir(at(name))).map_err(|error| error.context(name.to_owned()))?;
+        ensure_errno(errno, rmdir(at(name))).map_err(|error| error.context(name.to_owned()))?;
     }
-    stranger_refused("ermission denied", "rmdir \"$1\"", &at("full/below"))?;
+    ensure_denied_to_other_user("ermission denied", "rmdir \"$1\"", &at("full/below"))?;
     ensure!(at("full/below").is_dir());
     cluster.finish([mount])
 }
 
 #[test]
-fn the_directory_above_counts_one_less() -> Result<()> {
+fn parent_link_count_decreases() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let top = mount.join("top");
     fs::create_dir_all(top.join("a"))?;
@@ -45,7 +45,7 @@ fn the_directory_above_counts_one_less() -> Result<()> {
     let after = stat(&top)?;
     ensure!((before.st_nlink, after.st_nlink) == (4, 3));
     ensure!((after.st_mtime, after.st_mtime_nsec) > (before.st_mtime, before.st_mtime_nsec));
-    refused(Errno::NOENT, stat(top.join("a")))?;
+    ensure_errno(Errno::NOENT, stat(top.join("a")))?;
     cluster.finish([mount])
 }
 
@@ -57,12 +57,12 @@ fn a_file_that_is_being_written_keeps_its_directory_and_an_open_directory_is_rem
     fs::create_dir(&dir)?;
     let writer = open(&dir.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
     write_all(&writer, b"x", 0)?;
-    refused(Errno::NOTEMPTY, rmdir(&dir))?;
+    ensure_errno(Errno::NOTEMPTY, rmdir(&dir))?;
     drop(writer);
-    refused(Errno::NOTEMPTY, rmdir(&dir))?;
+    ensure_errno(Errno::NOTEMPTY, rmdir(&dir))?;
     fs::remove_file(dir.join("f"))?;
     let handle = open(&dir, OFlags::RDONLY)?;
     rmdir(&dir)?;
-    refused(Errno::STALE, rustix::fs::fstat(&handle))?;
+    ensure_errno(Errno::STALE, rustix::fs::fstat(&handle))?;
     cluster.finish([mount])
 }

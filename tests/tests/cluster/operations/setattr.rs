@@ -15,11 +15,11 @@ use rustix::{
 };
 
 use super::{
-    STRANGER, as_stranger, content, file, mounted, open, refused, stranger_refused, write_all,
+    STRANGER, as_other_user, content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all,
 };
 
 #[test]
-fn only_the_owner_and_root_may() -> Result<()> {
+fn requires_owner_or_root() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
@@ -30,17 +30,17 @@ fn only_the_owner_and_root_may() -> Result<()> {
         "chgrp 4711 \"$1\"",
         "touch -d 2001-01-01 \"$1\"",
     ] {
-        stranger_refused("not permitted", script, &path)?;
+        ensure_denied_to_other_user("not permitted", script, &path)?;
     }
     // Everyone with write permission may set the times to now and truncate the file.
     ensure!(
-        as_stranger("touch \"$1\" && truncate -s 0 \"$1\"", &path)?
+        as_other_user("touch \"$1\" && truncate -s 0 \"$1\"", &path)?
             .status
             .success()
     );
     chown(&path, Some(STRANGER), None)?;
     ensure!(
-        as_stranger(
+        as_other_user(
             "chmod 600 \"$1\" && touch -d 2001-01-01 \"$1\" && chgrp 4711 \"$1\"",
             &path
         )?
@@ -48,8 +48,8 @@ fn only_the_owner_and_root_may() -> Result<()> {
         .success()
     );
     // The owner can neither give the file away nor assign a group that they do not belong to.
-    stranger_refused("not permitted", "chown 1 \"$1\"", &path)?;
-    stranger_refused("not permitted", "chgrp 1 \"$1\"", &path)?;
+    ensure_denied_to_other_user("not permitted", "chown 1 \"$1\"", &path)?;
+    ensure_denied_to_other_user("not permitted", "chgrp 1 \"$1\"", &path)?;
     let attr = fs::metadata(&path)?;
     ensure!(
         (attr.uid(), attr.gid(), attr.mode() & 0o7777, attr.mtime())
@@ -59,7 +59,7 @@ fn only_the_owner_and_root_may() -> Result<()> {
 }
 
 #[test]
-fn a_new_owner_takes_the_set_id_bits_away() -> Result<()> {
+fn chown_clears_setid_bits() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
@@ -75,7 +75,7 @@ fn a_new_owner_takes_the_set_id_bits_away() -> Result<()> {
 }
 
 #[test]
-fn times_to_the_nanosecond_now_or_left() -> Result<()> {
+fn nanosecond_times_utime_now_and_omit() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
@@ -119,11 +119,11 @@ fn times_to_the_nanosecond_now_or_left() -> Result<()> {
         AtFlags::SYMLINK_NOFOLLOW,
     )?;
     ensure!(fs::symlink_metadata(mount.join("link"))?.mtime() == 8 && stat(&path)?.st_mtime != 8);
-    refused(
+    ensure_errno(
         Errno::INVAL,
         set(&path, (0, 1_000_000_000), (0, 0), AtFlags::empty()),
     )?;
-    refused(
+    ensure_errno(
         Errno::NOENT,
         set(&mount.join("missing"), (0, 0), (0, 0), AtFlags::empty()),
     )?;
@@ -145,10 +145,10 @@ fn sizes_by_path_and_by_descriptor() -> Result<()> {
             Err(Errno::from_io_error(&std::io::Error::last_os_error()).expect("an errno"))
         }
     };
-    refused(Errno::INVAL, truncate(&path, -1))?;
-    refused(Errno::ISDIR, truncate(mount.path(), 0))?;
-    refused(Errno::NOENT, truncate(&mount.join("missing"), 0))?;
-    refused(Errno::INVAL, ftruncate(open(&path, OFlags::RDONLY)?, 3))?;
+    ensure_errno(Errno::INVAL, truncate(&path, -1))?;
+    ensure_errno(Errno::ISDIR, truncate(mount.path(), 0))?;
+    ensure_errno(Errno::NOENT, truncate(&mount.join("missing"), 0))?;
+    ensure_errno(Errno::INVAL, ftruncate(open(&path, OFlags::RDONLY)?, 3))?;
     let too_large = truncate(&path, i64::MAX);
     ensure!(matches!(too_large, Err(Errno::FBIG)), "{too_large:?}");
     truncate(&path, 5)?;

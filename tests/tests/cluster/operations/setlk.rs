@@ -7,7 +7,7 @@ use rustix::{
 };
 use std::time::Duration;
 
-use super::{file, mounted, open, refused};
+use super::{file, mounted, open, ensure_errno};
 
 #[test]
 fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
@@ -21,12 +21,12 @@ fn shared_and_exclusive_locks_of_two_descriptors() -> Result<()> {
     let free = FlockOperation::Unlock;
     flock(&one, shared)?;
     flock(&two, shared)?;
-    refused(Errno::WOULDBLOCK, flock(&two, exclusive))?;
+    ensure_errno(Errno::WOULDBLOCK, flock(&two, exclusive))?;
     flock(&one, free)?;
     // Unlocking a file that is not locked is no error.
     flock(&one, free)?;
     flock(&two, exclusive)?;
-    refused(Errno::WOULDBLOCK, flock(&one, shared))?;
+    ensure_errno(Errno::WOULDBLOCK, flock(&one, shared))?;
     flock(&two, shared)?;
     flock(&one, shared)?;
     drop((one, two));
@@ -41,9 +41,9 @@ fn a_waiter_gets_the_lock_when_it_becomes_free() -> Result<()> {
     let one = open(&path, OFlags::RDWR)?;
     let two = open(&path, OFlags::RDWR)?;
     flock(&one, FlockOperation::LockExclusive)?;
-    let (told, waits) = std::sync::mpsc::channel();
+    let (response, waits) = std::sync::mpsc::channel();
     std::thread::scope(|scope| -> Result<()> {
-        scope.spawn(move || told.send(flock(&two, FlockOperation::LockExclusive)));
+        scope.spawn(move || response.send(flock(&two, FlockOperation::LockExclusive)));
         ensure!(
             waits.recv_timeout(Duration::from_millis(300)).is_err(),
             "it waits while the lock is held"
@@ -61,11 +61,11 @@ fn record_locks_need_the_right_descriptor_and_a_file() -> Result<()> {
     file(&path, b"x")?;
     let exclusive = FlockOperation::NonBlockingLockExclusive;
     let shared = FlockOperation::NonBlockingLockShared;
-    refused(
+    ensure_errno(
         Errno::BADF,
         fcntl_lock(open(&path, OFlags::RDONLY)?, exclusive),
     )?;
-    refused(
+    ensure_errno(
         Errno::BADF,
         fcntl_lock(open(&path, OFlags::WRONLY)?, shared),
     )?;

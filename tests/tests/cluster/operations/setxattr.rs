@@ -8,19 +8,19 @@ use rustix::{
     io::Errno,
 };
 
-use super::{file, mounted, refused, stranger_refused};
+use super::{file, mounted, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
-fn made_replaced_or_either() -> Result<()> {
+fn create_and_replace_flags() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let path = mount.join("f");
     file(&path, b"x")?;
     let set = |value: &[u8], flags| setxattr(&path, "user.a", value, flags);
     let before = stat(&path)?;
-    refused(Errno::NODATA, set(b"0", XattrFlags::REPLACE))?;
+    ensure_errno(Errno::NODATA, set(b"0", XattrFlags::REPLACE))?;
     set(b"first", XattrFlags::CREATE)?;
-    refused(Errno::EXIST, set(b"0", XattrFlags::CREATE))?;
+    ensure_errno(Errno::EXIST, set(b"0", XattrFlags::CREATE))?;
     set(b"second", XattrFlags::REPLACE)?;
     set(b"3", XattrFlags::empty())?;
     for at in [&path, &other.join("f")] {
@@ -34,36 +34,36 @@ fn made_replaced_or_either() -> Result<()> {
 }
 
 #[test]
-fn what_is_refused() -> Result<()> {
+fn invalid_arguments_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"x")?;
     let set = |name: &str, size: usize| setxattr(&path, name, &vec![1; size], XattrFlags::empty());
     set(&format!("user.{}", "n".repeat(250)), 65536)?;
-    refused(Errno::RANGE, set(&format!("user.{}", "n".repeat(251)), 1))?;
-    refused(Errno::TOOBIG, set("user.large", 65537))?;
-    refused(Errno::OPNOTSUPP, set("nowhere.a", 1))?;
-    refused(Errno::OPNOTSUPP, set("a", 1))?;
+    ensure_errno(Errno::RANGE, set(&format!("user.{}", "n".repeat(251)), 1))?;
+    ensure_errno(Errno::TOOBIG, set("user.large", 65537))?;
+    ensure_errno(Errno::OPNOTSUPP, set("nowhere.a", 1))?;
+    ensure_errno(Errno::OPNOTSUPP, set("a", 1))?;
     // An attribute provided by the mount itself.
-    refused(Errno::PERM, set("user.dfs.sha256", 1))?;
-    refused(
+    ensure_errno(Errno::PERM, set("user.dfs.sha256", 1))?;
+    ensure_errno(
         Errno::NOENT,
         setxattr(mount.join("missing"), "user.a", b"v", XattrFlags::empty()),
     )?;
     // The kernel allows `user` attributes only on files and directories.
     mknodat(CWD, mount.join("pipe"), FileType::Fifo, Mode::RWXU, 0)?;
-    refused(
+    ensure_errno(
         Errno::PERM,
         setxattr(mount.join("pipe"), "user.a", b"v", XattrFlags::empty()),
     )?;
     let script =
         "python3 -c 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], b\"v\")' \"$1\" NAME";
-    stranger_refused(
+    ensure_denied_to_other_user(
         "Permission denied",
         &script.replace("NAME", "user.a"),
         &path,
     )?;
     fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
-    stranger_refused("not permitted", &script.replace("NAME", "trusted.a"), &path)?;
+    ensure_denied_to_other_user("not permitted", &script.replace("NAME", "trusted.a"), &path)?;
     cluster.finish([mount])
 }

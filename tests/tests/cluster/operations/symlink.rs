@@ -8,40 +8,40 @@ use std::{
 use anyhow::{Result, ensure};
 use rustix::{fs::symlink, io::Errno};
 
-use super::{STRANGER, as_stranger, file, mounted, refused, stranger_refused};
+use super::{STRANGER, as_other_user, file, mounted, ensure_errno, ensure_denied_to_other_user};
 
 #[test]
-fn what_cannot_be_made() -> Result<()> {
+fn invalid_creations_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     file(&mount.join("f"), b"x")?;
     fs::create_dir(mount.join("d"))?;
     make("nowhere", mount.join("dangling"))?;
     for taken in ["f", "d", "dangling"] {
-        refused(Errno::EXIST, symlink("t", mount.join(taken)))?;
+        ensure_errno(Errno::EXIST, symlink("t", mount.join(taken)))?;
     }
-    refused(Errno::NOENT, symlink("t", mount.join("missing/l")))?;
-    refused(Errno::NOTDIR, symlink("t", mount.join("f/l")))?;
-    refused(
+    ensure_errno(Errno::NOENT, symlink("t", mount.join("missing/l")))?;
+    ensure_errno(Errno::NOTDIR, symlink("t", mount.join("f/l")))?;
+    ensure_errno(
         Errno::NAMETOOLONG,
         symlink("t", mount.join("n".repeat(256))),
     )?;
-    refused(
+    ensure_errno(
         Errno::NAMETOOLONG,
         symlink("t".repeat(4096), mount.join("l")),
     )?;
-    refused(Errno::NOENT, symlink("", mount.join("l")))?;
-    stranger_refused("Permission denied", "ln -s t \"$1\"/l", mount.path())?;
+    ensure_errno(Errno::NOENT, symlink("", mount.join("l")))?;
+    ensure_denied_to_other_user("Permission denied", "ln -s t \"$1\"/l", mount.path())?;
     cluster.finish([mount])
 }
 
 #[test]
-fn owner_mode_size_and_where_it_leads() -> Result<()> {
+fn owner_mode_size_and_target() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
     fs::set_permissions(&dir, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
-    ensure!(as_stranger("ln -s f \"$1\"/l", &dir)?.status.success());
+    ensure!(as_other_user("ln -s f \"$1\"/l", &dir)?.status.success());
     let attr = fs::symlink_metadata(dir.join("l"))?;
     ensure!(
         (attr.uid(), attr.mode() & 0o7777, attr.len()) == (STRANGER, 0o777, 1),

@@ -1,15 +1,15 @@
-//! open(2) with O_TMPFILE is refused as not supported, so that programs fall back to a file with a name.
+//! open(2) with O_TMPFILE fails as not supported, so that applications fall back to a named file.
 
 use anyhow::{Result, ensure};
 use dfs_tests::files;
 use rustix::{fs::OFlags, io::Errno};
 
-use super::{mounted, open, refused};
+use super::{mounted, open, ensure_errno};
 
 #[test]
-fn it_is_refused_and_programs_fall_back() -> Result<()> {
+fn is_unsupported_and_applications_fall_back() -> Result<()> {
     let (cluster, mount) = mounted()?;
-    refused(
+    ensure_errno(
         Errno::OPNOTSUPP,
         open(mount.path(), OFlags::TMPFILE | OFlags::RDWR),
     )?;

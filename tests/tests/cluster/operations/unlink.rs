@@ -11,26 +11,26 @@ use rustix::{
     io::Errno,
 };
 
-use super::{as_stranger, content, file, mounted, open, refused, stranger_refused, write_all};
+use super::{as_other_user, content, file, mounted, open, ensure_errno, ensure_denied_to_other_user, write_all};
 
 #[test]
-fn what_cannot_be_removed() -> Result<()> {
+fn invalid_removals_fail() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let at = |name: &str| mount.join(name);
     file(&at("f"), b"x")?;
     fs::create_dir(at("d"))?;
-    refused(Errno::NOENT, unlink(at("missing")))?;
-    refused(Errno::ISDIR, unlink(at("d")))?;
-    refused(Errno::NOTDIR, unlink(at("f/")))?;
-    refused(Errno::NOTDIR, unlink(at("f/below")))?;
-    refused(Errno::NAMETOOLONG, unlink(at(&"n".repeat(256))))?;
-    stranger_refused("ermission denied", "rm -f \"$1\"", &at("f"))?;
+    ensure_errno(Errno::NOENT, unlink(at("missing")))?;
+    ensure_errno(Errno::ISDIR, unlink(at("d")))?;
+    ensure_errno(Errno::NOTDIR, unlink(at("f/")))?;
+    ensure_errno(Errno::NOTDIR, unlink(at("f/below")))?;
+    ensure_errno(Errno::NAMETOOLONG, unlink(at(&"n".repeat(256))))?;
+    ensure_denied_to_other_user("ermission denied", "rm -f \"$1\"", &at("f"))?;
     // With the sticky bit, only the owner may remove a file, although everyone may write to the directory.
     fs::set_permissions(at("d"), Permissions::from_mode(0o1777))?;
     file(&at("d/of-root"), b"x")?;
-    stranger_refused("not permitted", "rm -f \"$1\"", &at("d/of-root"))?;
+    ensure_denied_to_other_user("not permitted", "rm -f \"$1\"", &at("d/of-root"))?;
     ensure!(
-        as_stranger(": > \"$1\"/own && rm \"$1\"/own", &at("d"))?
+        as_other_user(": > \"$1\"/own && rm \"$1\"/own", &at("d"))?
             .status
             .success()
     );
@@ -38,7 +38,7 @@ fn what_cannot_be_removed() -> Result<()> {
 }
 
 #[test]
-fn the_name_goes_and_nothing_else() -> Result<()> {
+fn removes_only_the_name() -> Result<()> {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
     let at = |name: &str| mount.join(name);
@@ -58,19 +58,20 @@ fn the_name_goes_and_nothing_else() -> Result<()> {
     let here = open(&at("g"), OFlags::RDONLY)?;
     let there = open(&other.join("g"), OFlags::RDONLY)?;
     unlink(at("g"))?;
-    refused(Errno::NOENT, unlink(at("g")))?;
+    ensure_errno(Errno::NOENT, unlink(at("g")))?;
     ensure!(content(&here)? == b"f" && content(&there)? == b"f");
     ensure!(dfs_tests::files::names(mount.path())?.is_empty());
     cluster.finish([mount, other])
 }
 
 #[test]
-fn a_published_file_that_is_open_for_writing_goes_on_without_its_name() -> Result<()> {
+fn unlinked_committed_file_stays_writable() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     for how in ["unlink", "rename over"] {
         for flags in [OFlags::WRONLY, OFlags::RDWR] {
-            // Either nothing is written before the name is removed, or everything was published by closing a duplicate.
+            // Either nothing is written before the name is removed, or everything was committed by
+            // closing a duplicate.
             let unwritten = {
                 file(&path, b"content")?;
                 open(&path, flags)?
@@ -110,7 +111,7 @@ fn a_published_file_that_is_open_for_writing_goes_on_without_its_name() -> Resul
 }
 
 #[test]
-fn a_file_removed_on_another_mount_before_it_was_written_is_gone_and_disturbs_nothing() -> Result<()>
+fn remote_unlink_before_first_write_is_harmless() -> Result<()>
 {
     let (mut cluster, mount) = mounted()?;
     let other = cluster.mount()?;
@@ -122,13 +123,13 @@ fn a_file_removed_on_another_mount_before_it_was_written_is_gone_and_disturbs_no
         file(&mount.join(name), b"x")?;
         unlink(mount.join(name))?;
     }
-    refused(Errno::NOENT, rustix::io::pwrite(&writer, b"C", 0))?;
+    ensure_errno(Errno::NOENT, rustix::io::pwrite(&writer, b"C", 0))?;
     drop(writer);
     cluster.finish([mount, other])
 }
 
 #[test]
-fn a_file_that_is_being_written_goes_and_its_name_is_free() -> Result<()> {
+fn unlinking_uncommitted_file_frees_its_name() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     let writer = open(&path, OFlags::CREATE | OFlags::RDWR)?;

@@ -9,10 +9,10 @@ use rustix::{
     io::{Errno, pwrite, pwritev, write},
 };
 
-use super::{content, file, mounted, open, refused, write_all};
+use super::{content, file, mounted, open, ensure_errno, write_all};
 
 #[test]
-fn around_the_borders_of_chunks() -> Result<()> {
+fn writes_across_chunk_boundaries() -> Result<()> {
     let (cluster, mut mount) = mounted()?;
     let mut want = vec![0; 3 * CHUNK];
     let path = mount.join("f");
@@ -69,14 +69,14 @@ fn appending_can_be_switched_off_and_on() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_be_written_and_what_changes_nothing() -> Result<()> {
+fn invalid_and_empty_writes() -> Result<()> {
     let (cluster, mount) = mounted()?;
     let path = mount.join("f");
     file(&path, b"content")?;
-    refused(Errno::BADF, pwrite(open(&path, OFlags::RDONLY)?, b"x", 0))?;
+    ensure_errno(Errno::BADF, pwrite(open(&path, OFlags::RDONLY)?, b"x", 0))?;
     let writer = open(&path, OFlags::RDWR)?;
-    refused(Errno::INVAL, pwrite(&writer, b"x", 1 << 63))?;
-    refused(Errno::FBIG, pwrite(&writer, b"x", i64::MAX as u64 - 10))?;
+    ensure_errno(Errno::INVAL, pwrite(&writer, b"x", 1 << 63))?;
+    ensure_errno(Errno::FBIG, pwrite(&writer, b"x", i64::MAX as u64 - 10))?;
     let before = fstat(&writer)?;
     ensure!(pwrite(&writer, b"", 100)? == 0 && fstat(&writer)?.st_size == 7);
     ensure!(fstat(&writer)?.st_mtime_nsec == before.st_mtime_nsec);

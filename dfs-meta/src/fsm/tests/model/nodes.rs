@@ -2,7 +2,7 @@
 
 use dfs_common::{
     ErrorCode,
-    node::{Health, NodeState},
+    node::{NodeLiveness, NodeState},
 };
 
 use super::{
@@ -15,13 +15,13 @@ const WANTED: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct Node {
-    pub(in super::super) health: Health,
+    pub(in super::super) health: NodeLiveness,
     pub(in super::super) admin: Admin,
 }
 
 impl Node {
     pub(super) const NEW: Self = Self {
-        health: Health::Alive,
+        health: NodeLiveness::Alive,
         admin: Admin::InService,
     };
 
@@ -30,7 +30,7 @@ impl Node {
     }
 
     pub(in super::super) fn is_live(self) -> bool {
-        !self.is_gone() && self.health != Health::Dead
+        !self.is_gone() && self.health != NodeLiveness::Dead
     }
 
     pub(in super::super) fn is_leaving(self) -> bool {
@@ -40,15 +40,15 @@ impl Node {
     fn shown(self) -> NodeState {
         match self.health {
             _ if self.is_gone() => NodeState::Decommissioned,
-            Health::Alive if self.is_leaving() => NodeState::Draining,
-            Health::Alive if self.admin != Admin::InService => NodeState::Maintenance,
+            NodeLiveness::Alive if self.is_leaving() => NodeState::Draining,
+            NodeLiveness::Alive if self.admin != Admin::InService => NodeState::Maintenance,
             health => health.into(),
         }
     }
 }
 
 impl Model {
-    pub(super) fn set_health(&mut self, id: u32, health: Health) -> Answer {
+    pub(super) fn set_health(&mut self, id: u32, health: NodeLiveness) -> Answer {
         let node = self.nodes.get_mut(&id).expect("one of ours");
         if node.is_gone() {
             return Err(ErrorCode::NotPermitted);
@@ -59,7 +59,7 @@ impl Model {
         if from != to {
             self.transitions.push((id, from, to));
         }
-        if health == Health::Dead && matches!(node.admin, Admin::Maintenance { .. }) {
+        if health == NodeLiveness::Dead && matches!(node.admin, Admin::Maintenance { .. }) {
             node.admin = Admin::InService;
         }
         Ok((None, false))
@@ -72,7 +72,7 @@ impl Model {
         let next = match (action, node.admin) {
             (_, Admin::Decommissioned) => return Err(ErrorCode::NotPermitted),
             (Action::Drain, Admin::Draining | Admin::Drained) => node.admin,
-            (Action::Drain, _) if node.health == Health::Dead => {
+            (Action::Drain, _) if node.health == NodeLiveness::Dead => {
                 return Err(ErrorCode::NotPermitted);
             }
             (Action::Drain, _) => Admin::Draining,
@@ -82,7 +82,7 @@ impl Model {
             (Action::FinishDrain, Admin::Draining) if node.is_live() && rests == 0 => {
                 Admin::Drained
             }
-            (Action::FinishDrain, _) => return Err(ErrorCode::Stale),
+            (Action::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
             (Action::StartMaintenance { .. }, _) if node.is_leaving() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
             }
@@ -93,7 +93,7 @@ impl Model {
             (Action::EndMaintenance { expired: true }, Admin::Maintenance { until_ns })
                 if now_ns < until_ns =>
             {
-                return Err(ErrorCode::Stale);
+                return Err(ErrorCode::NodeStateConflict);
             }
             (Action::EndMaintenance { .. }, Admin::Maintenance { .. }) => Admin::InService,
             (Action::EndMaintenance { .. }, admin) => admin,

@@ -6,15 +6,15 @@ async fn figures(cluster: &Cluster) -> (u64, u64) {
     let status = cluster.status().await;
     (
         status.chunks.expect("told").under_replicated,
-        status.arriving,
+        status.replicating,
     )
 }
 
-fn fresh_for(fresh: Duration) -> Settings {
+fn fresh_for(fresh: Duration) -> LeaderSettings {
     let quick = quick();
-    Settings {
+    LeaderSettings {
         repair: RepairSettings {
-            fresh,
+            grace: fresh,
             ..quick.repair.clone()
         },
         ..quick

@@ -36,7 +36,7 @@ async fn a_node_that_must_delete_an_earlier_copy_gets_a_new_one_only_after_that(
         ..Default::default()
     };
     let mut waits = None;
-    while waits != Some(v1::RepairWait::Paused) {
+    while waits != Some(v1::RepairWait::Backoff) {
         nodes.round(&[]).await;
         assert!(
             nodes.0.iter().all(|node| node.jobs.is_empty()),
@@ -63,10 +63,10 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
     let mut nodes = Nodes::start(&cluster, 4).await;
     let file = client.create("f").await;
     let chunk = ChunkId::derive(file, 0, 0);
-    let change = async |verb: v1::NodeVerb| {
+    let change = async |verb: v1::NodeAction| {
         let request = v1::ChangeNodeRequest {
             node: "storage-1".into(),
-            verb: verb.into(),
+            action: verb.into(),
             ..Default::default()
         };
         cluster
@@ -77,7 +77,7 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
             .into_inner()
     };
     let first = &mut nodes.0[0];
-    let held = v1::HeldChunk {
+    let held = v1::ChunkEntry {
         file_id: id_bytes(file.as_bytes()),
         ..Storage::held_chunk(&chunk)
     };
@@ -86,25 +86,25 @@ async fn a_draining_node_stays_until_its_chunks_of_open_files_are_known() {
         incarnation: first.incarnation,
         capacity_bytes: CAPACITY,
         added: vec![held],
-        inventory_seq: 8,
+        report_seq: 8,
         ..Default::default()
     };
     first.meta.heartbeat(report).await.expect("is taken");
-    assert!(change(v1::NodeVerb::Drain).await.done);
-    let refused = change(v1::NodeVerb::Remove).await;
+    assert!(change(v1::NodeAction::Drain).await.applied);
+    let refused = change(v1::NodeAction::Remove).await;
     assert!(
-        !refused.done && refused.obstacles[0].contains("being written"),
+        !refused.applied && refused.blockers[0].contains("being written"),
         "{refused:?}"
     );
     first.incarnation += 1;
     first.register().await;
-    let refused = change(v1::NodeVerb::Remove).await;
+    let refused = change(v1::NodeAction::Remove).await;
     assert!(
-        !refused.done && refused.obstacles[0].contains("has not listed"),
+        !refused.applied && refused.blockers[0].contains("has not sent a full chunk report"),
         "{refused:?}"
     );
     // It turns out that the chunk is gone.
-    while !change(v1::NodeVerb::Remove).await.done {
+    while !change(v1::NodeAction::Remove).await.applied {
         nodes.0[0].beat().await;
     }
     cluster.stop().await;
@@ -118,11 +118,11 @@ async fn a_chunk_is_unreadable_while_all_its_holders_are_off_for_maintenance() {
     nodes.store(&mut client, "f", 3).await;
     for node in &mut nodes.0 {
         let name = format!("storage-{}", node.number);
-        let verb = v1::NodeVerb::Maintenance.into();
+        let verb = v1::NodeAction::Maintenance.into();
         let request = v1::ChangeNodeRequest {
             node: name,
-            verb,
-            for_ms: 3_600_000,
+            action: verb,
+            duration_ms: 3_600_000,
             ..Default::default()
         };
         cluster
@@ -150,11 +150,11 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
     let mut nodes = Nodes::start(&cluster, 3).await;
     nodes.store(&mut client, "f", 3).await;
     let remove = async |lose: bool| {
-        let verb = v1::NodeVerb::Remove.into();
+        let verb = v1::NodeAction::Remove.into();
         let request = v1::ChangeNodeRequest {
             node: "storage-1".into(),
-            verb,
-            lose,
+            action: verb,
+            force: lose,
             ..Default::default()
         };
         cluster.admin().change_node(request).await
@@ -164,7 +164,7 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
     }
     let shown = remove(false).await.expect("answers").into_inner();
     assert_eq!(
-        (shown.done, shown.impact.map(|impact| impact.lost_files)),
+        (shown.applied, shown.impact.map(|impact| impact.lost_files)),
         (false, Some(1))
     );
     nodes.0[0].incarnation += 1;
@@ -176,7 +176,7 @@ async fn a_node_that_has_returned_with_the_last_copies_is_not_given_up() {
             .await
             .expect("it is silent again")
             .into_inner()
-            .done
+            .applied
     );
     cluster.stop().await;
 }

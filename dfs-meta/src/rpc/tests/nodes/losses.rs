@@ -3,16 +3,16 @@
 use super::*;
 use crate::{control, rpc::Service};
 
-fn failure() -> v1::DiskNotice {
+fn failure() -> v1::DiskEvent {
     let failure = v1::DiskFailure {
         reason: "it is gone".into(),
-        copies: 1,
+        replicas: 1,
     };
-    let what = Some(v1::disk_notice::What::Failed(failure));
-    v1::DiskNotice {
+    let what = Some(v1::disk_notice::Kind::Failed(failure));
+    v1::DiskEvent {
         disk_id: vec![3; 16].into(),
         disk: "/disk-3".into(),
-        what,
+        kind: what,
     }
 }
 
@@ -26,15 +26,15 @@ async fn copies_that_were_lost_with_a_disk_are_found_by_name_and_count_as_a_prob
         status
             .nodes
             .iter()
-            .map(|n| n.counts_losses)
+            .map(|n| n.rescan_pending)
             .collect::<Vec<_>>()
     };
     assert_eq!(counts(cluster.status().await), [false; 3]);
     let node = &mut nodes.0[2];
     node.held.clear();
     node.notices.push(failure());
-    let asked = node.beat().await.inventory.expect("at once");
-    assert!(asked.names_only && asked.after.is_empty());
+    let asked = node.beat().await.full_report.expect("at once");
+    assert!(asked.ids_only && asked.after.is_empty());
     assert_eq!(counts(cluster.status().await), [false, false, true]);
     node.beat().await;
     let status = cluster.status().await;
@@ -100,7 +100,7 @@ async fn so_is_one_that_was_bad_before_its_file_was_published() {
     lost_before_publication(|node, chunk| {
         let chunk_id = id_bytes(chunk.as_bytes());
         let disk = "/disk-3".into();
-        node.quarantined.push(v1::QuarantinedCopy {
+        node.quarantined.push(v1::QuarantinedReplica {
             chunk_id,
             disk,
             ..Default::default()
@@ -155,8 +155,8 @@ async fn a_file_is_not_published_while_every_copy_of_a_chunk_is_lost() {
 
     // One of the disks is back, and its copy with it.
     let node = &mut nodes.0[1];
-    let what = Some(v1::disk_notice::What::Returned(v1::DiskReturn {}));
-    node.notices.push(v1::DiskNotice { what, ..failure() });
+    let what = Some(v1::disk_notice::Kind::Recovered(v1::DiskRecovery {}));
+    node.notices.push(v1::DiskEvent { kind: what, ..failure() });
     node.held.insert(chunk);
     node.beat().await;
     client.commit(file, chunk, &holders).await;
@@ -183,15 +183,15 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
             .for_each(|node| node.removed.push(id.clone()));
         nodes.round(&[]).await;
         let node = &mut nodes.0[1];
-        let what = Some(v1::disk_notice::What::Returned(v1::DiskReturn {}));
+        let what = Some(v1::disk_notice::Kind::Recovered(v1::DiskRecovery {}));
         // Each return is news.
-        node.notices.push(v1::DiskNotice {
-            what,
+        node.notices.push(v1::DiskEvent {
+            kind: what,
             disk: name.into(),
             ..failure()
         });
         if is_bad {
-            node.quarantined.push(v1::QuarantinedCopy {
+            node.quarantined.push(v1::QuarantinedReplica {
                 chunk_id: id,
                 disk: name.into(),
                 ..Default::default()
@@ -212,8 +212,8 @@ async fn a_disk_that_is_back_does_not_bring_back_what_is_reported_as_lost_with_i
 #[tokio::test]
 async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
     // The copy on the repaired disk belongs to no file until the commit.
-    let settings = Settings {
-        unknown_grace: Duration::from_secs(60),
+    let settings = LeaderSettings {
+        orphan_grace: Duration::from_secs(60),
         ..quick()
     };
     let cluster = Cluster::start(settings).await;
@@ -226,7 +226,7 @@ async fn a_node_that_restarts_has_lost_what_it_had_lost_before() {
     let other_chunk = ChunkId::derive(other, 0, 0);
     nodes.0[0].held.insert(chunk);
     nodes.0[1].held.insert(chunk);
-    let bad = v1::QuarantinedCopy {
+    let bad = v1::QuarantinedReplica {
         chunk_id: id_bytes(chunk.as_bytes()),
         disk: "/d".into(),
         ..Default::default()
@@ -272,7 +272,7 @@ async fn nodes_are_asked_again_only_for_chunks_of_which_every_copy_is_lost() {
         .publish(file, &[gone, left], &holders, true)
         .await
         .expect_err("nothing is left of the first one");
-    assert_eq!(nodes.0[0].beat().await.confirm, [id_bytes(gone.as_bytes())]);
+    assert_eq!(nodes.0[0].beat().await.verify, [id_bytes(gone.as_bytes())]);
     cluster.stop().await;
 }
 
@@ -282,7 +282,7 @@ async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
     let mut node = Storage::start(&cluster, 1).await;
     let before = node.beat().await;
     let again = node.beat().await;
-    assert_eq!(before.leadership, again.leadership);
+    assert_eq!(before.leader_incarnation, again.leader_incarnation);
     // This one leads in the same term, and knows as little as after a restart.
     let restarted = Service::new(
         cluster.raft(),
@@ -295,14 +295,14 @@ async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
     };
     let after = restarted.handle_heartbeat(beat).await.expect("answers");
     assert_eq!(after.leader_term, before.leader_term);
-    assert_ne!(after.leadership, before.leadership);
+    assert_ne!(after.leader_incarnation, before.leader_incarnation);
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_copy_that_cannot_be_read_does_not_count_because_its_name_is_there() {
-    let settings = Settings {
-        unknown_grace: Duration::from_secs(60),
+    let settings = LeaderSettings {
+        orphan_grace: Duration::from_secs(60),
         ..quick()
     };
     let cluster = Cluster::start(settings).await;
@@ -320,13 +320,13 @@ async fn a_copy_that_cannot_be_read_does_not_count_because_its_name_is_there() {
     node.incarnation += 1;
     node.register().await;
     node.held.insert(chunk);
-    assert!(node.beat().await.inventory.expect("at once").names_only);
+    assert!(node.beat().await.full_report.expect("at once").ids_only);
     let next = node
         .beat()
         .await
-        .inventory
+        .full_report
         .expect("the names are followed by the footers");
-    assert!(!next.names_only);
+    assert!(!next.ids_only);
     client
         .try_commit(file, chunk, &holders)
         .await

@@ -33,7 +33,7 @@ async fn a_surplus_copy_that_is_wanted_again_is_not_deleted() {
         .await;
     let recorded = cluster
         .raft()
-        .peek(|state| state.chunk(chunk).map(|chunk| chunk.replicas.len()));
+        .read_local(|state| state.chunk(chunk).map(|chunk| chunk.replicas.len()));
     assert_eq!(recorded, Some(2));
     set(&cluster, 3).await;
     nodes.round(&[]).await;

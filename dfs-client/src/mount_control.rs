@@ -1,0 +1,231 @@
+//! Discovery of the dfs mounts on this machine, and their control protocol.
+//!
+//! Each mount listens on a Unix socket in a run directory, named after the mount's device number. A
+//! client sends one line ([`STATUS_REQUEST`], [`ABORT_REQUEST`] or [`UPGRADE_REQUEST`]) and
+//! receives one line of JSON ([`MountStatus`], [`AbortResponse`] or [`UpgradeResponse`]).
+
+use std::{
+    env, fs, io,
+    path::{Path, PathBuf},
+};
+
+use dfs_common::mount_table::{self, Mount};
+use serde::{Deserialize, Serialize};
+
+/// Requests a [`MountStatus`].
+pub const STATUS_REQUEST: &str = "status";
+/// Fails all in-flight operations with EIO.
+pub const ABORT_REQUEST: &str = "abort";
+
+/// Requests a mount takeover by a new process that runs the currently installed binary.
+pub const UPGRADE_REQUEST: &str = "upgrade";
+
+/// A dfs mount in the kernel's mount table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MountEntry {
+    /// Minor device number (the major number is 0). Appears in the socket name and names the
+    /// mount's directory in `/sys/fs/fuse/connections`.
+    pub device: u32,
+    /// The mount point.
+    pub path: PathBuf,
+    /// The mount source: metadata node addresses and the mounted directory.
+    pub source: String,
+}
+
+/// Lists all dfs mounts in mount order, including those hidden by a later mount.
+///
+/// # Errors
+/// The kernel's mount table cannot be read.
+pub fn list_mounts() -> io::Result<Vec<MountEntry>> {
+    let mounts = mount_table::read()?
+        .into_iter()
+        .filter(|mount| mount.kind == mount_table::DFS);
+    Ok(mounts
+        .map(
+            |Mount {
+                 device: (_, device),
+                 path,
+                 source,
+                 ..
+             }| MountEntry {
+                device,
+                path,
+                source,
+            },
+        )
+        .collect())
+}
+
+/// Returns the minor device number of the dfs mount visible at `path` (absolute and canonical), or
+/// `None` if no dfs mount is visible there.
+///
+/// # Errors
+/// The kernel's mount table cannot be read.
+pub fn device_at(path: &Path) -> io::Result<Option<u32>> {
+    Ok(find(&mount_table::read()?, path))
+}
+
+/// Of several mounts on the same path, the last one is visible.
+fn find(mounts: &[Mount], wanted: &Path) -> Option<u32> {
+    let last = mounts.iter().rfind(|mount| mount.path == wanted);
+    last.filter(|mount| mount.kind == mount_table::DFS)
+        .map(|mount| mount.device.1)
+}
+
+/// Returns the default directory for control sockets: `/run/dfs` for root, and a directory under
+/// `XDG_RUNTIME_DIR` for other users.
+#[must_use]
+pub fn run_dir(is_root: bool) -> PathBuf {
+    match env::var_os("XDG_RUNTIME_DIR") {
+        Some(dir) if !is_root && !dir.is_empty() => PathBuf::from(dir).join("dfs"),
+        _ if is_root => PathBuf::from("/run/dfs"),
+        _ => env::temp_dir().join("dfs-run"),
+    }
+}
+
+/// Returns all directories that may contain control sockets.
+#[must_use]
+pub fn run_dirs() -> Vec<PathBuf> {
+    let mut dirs = vec![
+        run_dir(true),
+        run_dir(false),
+        env::temp_dir().join("dfs-run"),
+    ];
+    let users = fs::read_dir("/run/user").into_iter().flatten().flatten();
+    dirs.extend(users.map(|user| user.path().join("dfs")));
+    dirs.sort_unstable();
+    dirs.dedup();
+    dirs
+}
+
+/// Returns the path of the control socket for the mount on `device`.
+#[must_use]
+pub fn socket(run_dir: &Path, device: u32) -> PathBuf {
+    run_dir.join(format!("mount-{device}.sock"))
+}
+
+/// Status of a mount.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MountStatus {
+    /// Version of the mount binary.
+    pub version: String,
+    /// Id of the process that serves the mount.
+    pub pid: u32,
+    /// Seconds since this process started to serve the mount.
+    pub uptime_s: u64,
+    /// Whether a supervisor restarts the process if it dies.
+    #[serde(default)]
+    pub is_supervised: bool,
+    /// Number of processes that served the mount before this one.
+    #[serde(default)]
+    pub predecessors: u64,
+    /// Whether the process is flushing dirty data in preparation for a mount takeover.
+    #[serde(default)]
+    pub is_upgrading: bool,
+    /// Why the last upgrade failed, if the old binary kept serving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade_error: Option<String>,
+    /// Why the configured log cannot be written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_error: Option<String>,
+    /// Whether the metadata leader responded to a probe made for this status.
+    pub is_reachable: bool,
+    /// The error from that probe, if it failed.
+    pub unreachable: Option<String>,
+    /// In-flight operations, oldest first; at most 1000.
+    pub operations: Vec<InflightOperation>,
+    /// Number of in-flight operations.
+    pub operations_in_flight: u64,
+    /// Bytes of the memory budget in use.
+    pub memory_used_bytes: u64,
+    /// Peak usage of the memory budget, in bytes.
+    pub memory_peak_bytes: u64,
+    /// Size of the memory budget, in bytes.
+    pub memory_max_bytes: u64,
+    /// Number of operations since the process started.
+    pub requests: u64,
+    /// Number of operations rejected with an expected error, such as ENOENT.
+    pub rejected: u64,
+    /// Number of operations that failed unexpectedly.
+    pub failed: u64,
+    /// The last failed operation.
+    pub last_error: Option<LastError>,
+    /// How long the kernel may cache dentries and attributes.
+    pub cache: CacheMode,
+}
+
+/// How long the kernel may cache dentries and attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CacheMode {
+    /// Long timeouts: the cluster sends change notifications.
+    Leased,
+    /// At most the attribute timeout. Applies if the kernel cannot invalidate all dentries at once,
+    /// submounts depend on them, caching is off, or no change notification has arrived yet.
+    Brief,
+    /// At most the attribute timeout, because change notifications have stopped. Older cache
+    /// entries have been invalidated.
+    Lost {
+        /// Time since the last notification, in milliseconds.
+        since_ms: u64,
+    },
+}
+
+/// An in-flight operation.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct InflightOperation {
+    /// Name of the operation, such as `read`.
+    pub name: String,
+    /// Inode of the operation.
+    pub ino: u64,
+    /// Id of the calling thread; 0 if there is none or it is unknown.
+    pub pid: u32,
+    /// Time since the operation started, in milliseconds.
+    pub age_ms: u64,
+}
+
+/// An operation that failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LastError {
+    /// Name of the operation, such as `read`.
+    pub operation: String,
+    /// Inode of the operation.
+    pub ino: u64,
+    /// The error message.
+    pub text: String,
+    /// Time of the failure, seconds since the Unix epoch.
+    pub at_s: u64,
+}
+
+/// Response to [`UPGRADE_REQUEST`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UpgradeResponse {
+    /// Why the old process keeps serving the mount; `None` if it has exited.
+    pub error: Option<String>,
+}
+
+/// Response to [`ABORT_REQUEST`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AbortResponse {
+    /// Number of aborted operations.
+    pub operations: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: &str = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/root rw\n\
+        40 22 0:42 / /m\\040x rw,relatime - fuse.dfs a:1,b:2:/c ro,user_id=0\n\
+        41 22 0:43 / /n rw - fuse.dfs a:1 rw,user_id=0\n\
+        42 22 0:44 / /n rw - tmpfs none rw\n";
+
+    #[test]
+    fn last_mount_on_a_path_is_visible() {
+        let mounts = mount_table::parse(TABLE.as_bytes());
+        let seen = |path: &str| find(&mounts, Path::new(path));
+        assert!(seen("/m x").is_some());
+        assert_eq!(seen("/n"), None, "something else is mounted over it");
+        assert_eq!((seen("/"), seen("/o")), (None, None));
+    }
+}

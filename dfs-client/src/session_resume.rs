@@ -1,0 +1,432 @@
+//! Session resume: checkpoints the session, its locks and its write leases for the next process on
+//! this machine.
+//!
+//! The session of a crashed process lives until its lease expires. The next process opens a session
+//! with the same client id and gets that session back, locks included. It needs the lock list to
+//! report it to a new leader, and the write leases to release them. Its sequence numbers start
+//! above any that the previous process could have used.
+//!
+//! | the process dies before it               | the next process                                            |
+//! |------------------------------------------|-------------------------------------------------------------|
+//! | checkpoints the client id                | opens a new session; the old one expires                    |
+//! | checkpoints a granted lock               | is unaware of the lock, which expires with the session      |
+//! | receives the response to an unlock       | repeats the unlock                                          |
+//! | acquires a checkpointed write lease      | releases a nonexistent lease, which is a no-op              |
+//! | removes the record of a released lease   | releases it again, which the cluster harmlessly rejects     |
+
+use std::{collections::HashMap, sync::Arc};
+
+use dfs_common::{
+    FileId, InodeId, SessionId, Uuid,
+    record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record},
+    lock::{LockClass, LockMode, Lock, LockTable, LockOwner},
+};
+use parking_lot::{Mutex, MutexGuard};
+
+/// Record kinds below this value are reserved for the client. Users of this crate may store other
+/// kinds in the same record file.
+pub const CLIENT_KINDS: u8 = 16;
+const SESSION_KIND: u8 = 1;
+const LOCK_KIND: u8 = 2;
+const LEASE_KIND: u8 = 3;
+
+/// Sequence numbers reserved for each process: more than it can use in its lifetime.
+const SEQS_PER_PROCESS: u64 = 1 << 40;
+
+/// Session state loaded from a record file. The client checkpoints its own state to the same file.
+#[derive(Debug)]
+pub struct SavedSession {
+    record_file: Arc<RecordFile>,
+    /// Number of processes that used the record file before this one.
+    predecessors: u64,
+    previous: Option<PreviousSession>,
+    locks: SavedLocks,
+    lock_entries: Vec<(InodeId, RecordGuard)>,
+    leases: Vec<(FileId, RecordGuard)>,
+    session_entry: Option<RecordGuard>,
+}
+
+/// The locks of the previous process.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(crate) struct SavedLocks {
+    pub(crate) held: Vec<(InodeId, Lock)>,
+    /// Locks that were released locally, but whose release the leader may not have received.
+    pub(crate) releasing: Vec<(InodeId, Lock)>,
+}
+
+/// The session of the previous process.
+#[derive(Clone, Copy, Debug)]
+struct PreviousSession {
+    client_id: Uuid,
+    id: SessionId,
+}
+
+impl SavedSession {
+    /// Removes the client's records from `found`, the records read from the record file, and leaves
+    /// all others in place.
+    #[must_use]
+    pub fn new(record_file: Arc<RecordFile>, found: &mut InheritedRecords) -> Self {
+        let mut saved = Self {
+            record_file,
+            predecessors: 0,
+            previous: None,
+            locks: SavedLocks::default(),
+            lock_entries: Vec::new(),
+            leases: Vec::new(),
+            session_entry: None,
+        };
+        for (entry, record) in found.extract_if(.., |(_, record)| record[0] < CLIENT_KINDS) {
+            match record[0] {
+                SESSION_KIND => {
+                    saved.predecessors = read_u64(&record, 8);
+                    let client_id = Uuid::from_slice(&record[16..32]).expect("16 bytes");
+                    saved.previous = Some(PreviousSession {
+                        client_id,
+                        id: SessionId(read_u64(&record, 32)),
+                    });
+                    saved.session_entry = Some(entry);
+                }
+                LOCK_KIND => {
+                    let (ino, lock, is_releasing) = decode_lock(&record);
+                    let locks = if is_releasing {
+                        &mut saved.locks.releasing
+                    } else {
+                        &mut saved.locks.held
+                    };
+                    locks.push((ino, lock));
+                    saved.lock_entries.push((ino, entry));
+                }
+                LEASE_KIND => {
+                    let file_id = FileId(record[16..32].try_into().expect("16 bytes"));
+                    saved.leases.push((file_id, entry));
+                }
+                // Drop unknown records, which a newer version may have written.
+                _ => {}
+            }
+        }
+        saved
+    }
+
+    /// Returns whether a previous process left a session.
+    #[must_use]
+    pub fn has_previous_session(&self) -> bool {
+        self.previous.is_some()
+    }
+
+    /// Returns the inode, class and owner of each lock that the previous process held.
+    #[must_use]
+    pub fn locks(&self) -> Vec<(InodeId, LockClass, u64)> {
+        self.locks
+            .held
+            .iter()
+            .map(|(ino, lock)| (*ino, lock.class, lock.owner.number))
+            .collect()
+    }
+}
+
+fn read_u64(record: &Record, at: usize) -> u64 {
+    u64::from_le_bytes(record[at..at + 8].try_into().expect("8 bytes"))
+}
+
+fn write_u64(record: &mut Record, at: usize, value: u64) {
+    record[at..at + 8].copy_from_slice(&value.to_le_bytes());
+}
+
+fn encode_lock(ino: InodeId, lock: &Lock, is_releasing: bool) -> Record {
+    let mut record = [0; RECORD_BYTES];
+    let class = u8::from(lock.class == LockClass::Record);
+    let kind = u8::from(lock.kind == LockMode::Exclusive);
+    record[..4].copy_from_slice(&[LOCK_KIND, class, kind, u8::from(is_releasing)]);
+    record[4..8].copy_from_slice(&lock.pid.to_le_bytes());
+    for (at, value) in [
+        (8, ino.0),
+        (16, lock.owner.session.0),
+        (24, lock.owner.number),
+        (32, lock.start),
+        (40, lock.end),
+    ] {
+        write_u64(&mut record, at, value);
+    }
+    record
+}
+
+fn decode_lock(record: &Record) -> (InodeId, Lock, bool) {
+    let lock = Lock {
+        class: if record[1] == 1 {
+            LockClass::Record
+        } else {
+            LockClass::Flock
+        },
+        kind: if record[2] == 1 {
+            LockMode::Exclusive
+        } else {
+            LockMode::Shared
+        },
+        owner: LockOwner {
+            session: SessionId(read_u64(record, 16)),
+            number: read_u64(record, 24),
+        },
+        start: read_u64(record, 32),
+        end: read_u64(record, 40),
+        pid: u32::from_le_bytes(record[4..8].try_into().expect("4 bytes")),
+    };
+    (InodeId(read_u64(record, 8)), lock, record[3] == 1)
+}
+
+/// Checkpoints a running client's session for the next process. Does nothing without a record file.
+#[derive(Debug, Default)]
+pub(crate) struct SessionCheckpoint(Option<CheckpointInner>);
+
+#[derive(Debug)]
+struct CheckpointInner {
+    record_file: Arc<RecordFile>,
+    /// 1-based position of this process among those that have used the record file.
+    process: u64,
+    state: Mutex<CheckpointState>,
+}
+
+#[derive(Debug, Default)]
+struct CheckpointState {
+    /// The session of the previous process, until this one has opened a session.
+    previous: Option<PreviousSession>,
+    /// Write leases of the previous process, to be released in its session.
+    leases_to_release: Vec<FileId>,
+    session: Option<RecordGuard>,
+    leases: HashMap<FileId, RecordGuard>,
+    locks: HashMap<InodeId, Vec<RecordGuard>>,
+}
+
+impl SessionCheckpoint {
+    /// Resumes from the previous process's checkpoint and also returns its locks.
+    pub(crate) fn new(saved: SavedSession) -> (Self, SavedLocks) {
+        let mut state = CheckpointState {
+            previous: saved.previous,
+            session: saved.session_entry,
+            ..CheckpointState::default()
+        };
+        for (ino, entry) in saved.lock_entries {
+            state.locks.entry(ino).or_default().push(entry);
+        }
+        for (file_id, entry) in saved.leases {
+            state.leases_to_release.push(file_id);
+            state.leases.insert(file_id, entry);
+        }
+        let inner = CheckpointInner {
+            record_file: saved.record_file,
+            process: saved.predecessors + 1,
+            state: Mutex::new(state),
+        };
+        (Self(Some(inner)), saved.locks)
+    }
+
+    fn state(inner: &CheckpointInner) -> MutexGuard<'_, CheckpointState> {
+        inner.state.lock()
+    }
+
+    /// Returns the client id for opening a session: the previous process's id for the first
+    /// session, and a random one afterwards.
+    pub(crate) fn client_id(&self) -> Uuid {
+        let previous = self
+            .0
+            .as_ref()
+            .and_then(|inner| Self::state(inner).previous);
+        previous.map_or_else(Uuid::random, |previous| previous.client_id)
+    }
+
+    /// Checkpoints a new session. Returns the base of its sequence numbers, the write leases to
+    /// release in it, and the previous process's session id if that session has expired.
+    pub(crate) fn session_opened(
+        &self,
+        client_id: Uuid,
+        id: SessionId,
+    ) -> (u64, Vec<FileId>, Option<SessionId>) {
+        let Some(inner) = &self.0 else {
+            return (0, Vec::new(), None);
+        };
+        let mut state = Self::state(inner);
+        let previous = state.previous.take();
+        let ended = previous
+            .map(|previous| previous.id)
+            .filter(|previous| *previous != id);
+        let leases_to_release = std::mem::take(&mut state.leases_to_release);
+        if previous.is_none() || ended.is_some() {
+            // Write leases expire with their session, including those of this process.
+            state.leases.clear();
+        }
+        let mut record = [0; RECORD_BYTES];
+        record[0] = SESSION_KIND;
+        write_u64(&mut record, 8, inner.process);
+        record[16..32].copy_from_slice(client_id.as_bytes());
+        write_u64(&mut record, 32, id.0);
+        let outcome = match &state.session {
+            Some(entry) => entry.set(&record),
+            None => inner
+                .record_file
+                .put(&record)
+                .map(|entry| state.session = Some(entry)),
+        };
+        log_failure(outcome, "session");
+        let leases_to_release = if ended.is_some() { Vec::new() } else { leases_to_release };
+        (inner.process * SEQS_PER_PROCESS, leases_to_release, ended)
+    }
+
+    /// Checkpoints a write lease that has been or is about to be acquired.
+    pub(crate) fn add_lease(&self, file_id: FileId) {
+        let Some(inner) = &self.0 else { return };
+        let mut record = [0; RECORD_BYTES];
+        record[0] = LEASE_KIND;
+        record[16..32].copy_from_slice(file_id.as_bytes());
+        let write_u64 = inner.record_file.put(&record);
+        log_failure(
+            write_u64.map(|entry| drop(Self::state(inner).leases.insert(file_id, entry))),
+            "write lease",
+        );
+    }
+
+    /// Removes the record of a released write lease.
+    pub(crate) fn remove_lease(&self, file_id: FileId) {
+        if let Some(inner) = &self.0 {
+            Self::state(inner).leases.remove(&file_id);
+        }
+    }
+
+    /// Replaces a file's lock records with the held locks and those whose release is
+    /// unacknowledged.
+    pub(crate) fn set_locks(&self, ino: InodeId, held: &LockTable, releasing: &LockTable) {
+        let Some(inner) = &self.0 else { return };
+        let records =
+            [(held, false), (releasing, true)]
+                .into_iter()
+                .flat_map(|(locks, is_releasing)| {
+                    let of_file = locks.iter().filter(move |(file, _)| *file == ino);
+                    of_file.map(move |(_, lock)| encode_lock(ino, lock, is_releasing))
+                });
+        // Write the new records before removing the old ones, so that a crash never loses a lock.
+        let entries: Result<Vec<_>, _> = records.map(|record| inner.record_file.put(&record)).collect();
+        let outcome = entries.map(|entries| {
+            let mut state = Self::state(inner);
+            let _ = if entries.is_empty() {
+                state.locks.remove(&ino)
+            } else {
+                state.locks.insert(ino, entries)
+            };
+        });
+        log_failure(outcome, "lock");
+    }
+
+    /// Removes the records of all locks.
+    pub(crate) fn clear_locks(&self) {
+        if let Some(inner) = &self.0 {
+            Self::state(inner).locks.clear();
+        }
+    }
+}
+
+fn log_failure(outcome: std::io::Result<()>, operation: &str) {
+    if let Err(error) = outcome {
+        tracing::warn!(%error, "cannot checkpoint a {operation}; it will not be recovered if this process crashes");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    fn reopen(record_file: &RecordFile) -> SavedSession {
+        let file = File::from(
+            record_file
+                .descriptor()
+                .try_clone_to_owned()
+                .expect("a descriptor"),
+        );
+        let (record_file, mut found) = RecordFile::open(file).expect("whole");
+        record_file.take_over();
+        let saved = SavedSession::new(record_file, &mut found);
+        assert!(found.is_empty(), "all records belong to the client");
+        saved
+    }
+
+    fn lock(session: u64, start: u64) -> Lock {
+        Lock {
+            class: LockClass::Record,
+            owner: LockOwner {
+                session: SessionId(session),
+                number: 77,
+            },
+            kind: LockMode::Exclusive,
+            start,
+            end: start + 9,
+            pid: 4321,
+        }
+    }
+
+    #[test]
+    fn next_process_resumes_session() {
+        let record_file = RecordFile::new().expect("memory");
+        let (first, _) =
+            SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
+        let client_id = first.client_id();
+        let (base, leases_to_release, ended) = first.session_opened(client_id, SessionId(5));
+        assert_eq!((base, leases_to_release.len(), ended), (SEQS_PER_PROCESS, 0, None));
+        first.add_lease(FileId([1; 16]));
+        first.add_lease(FileId([2; 16]));
+        first.remove_lease(FileId([1; 16]));
+        let locks = |all: &[(u64, Lock)]| {
+            let mut locks = LockTable::default();
+            all.iter()
+                .for_each(|(ino, lock)| locks.try_lock(InodeId(*ino), *lock).expect("free"));
+            locks
+        };
+        let none = LockTable::default();
+        first.set_locks(
+            InodeId(12),
+            &locks(&[(12, lock(5, 0)), (12, lock(5, 100)), (14, lock(5, 0))]),
+            &none,
+        );
+        first.set_locks(
+            InodeId(12),
+            &locks(&[(12, lock(5, 100))]),
+            &locks(&[(12, lock(5, 0))]),
+        );
+        first.set_locks(InodeId(13), &locks(&[(13, lock(5, 0))]), &none);
+        first.set_locks(InodeId(13), &none, &none);
+
+        let saved = reopen(&record_file);
+        assert!(saved.has_previous_session());
+        assert_eq!(saved.locks(), [(InodeId(12), LockClass::Record, 77)]);
+        let (second, locks) = SessionCheckpoint::new(saved);
+        let held = vec![(InodeId(12), lock(5, 100))];
+        let releasing = vec![(InodeId(12), lock(5, 0))];
+        assert_eq!(locks, SavedLocks { held, releasing });
+        assert_eq!(second.client_id(), client_id);
+        let (base, leases_to_release, ended) = second.session_opened(client_id, SessionId(5));
+        assert_eq!((base, ended), (2 * SEQS_PER_PROCESS, None));
+        assert_eq!(leases_to_release, [FileId([2; 16])]);
+        assert_ne!(
+            second.client_id(),
+            client_id,
+            "later sessions use a new client id"
+        );
+        std::mem::forget(first);
+    }
+
+    #[test]
+    fn no_leases_are_released_after_session_expired() {
+        let record_file = RecordFile::new().expect("memory");
+        let (first, _) =
+            SessionCheckpoint::new(SavedSession::new(Arc::clone(&record_file), &mut Vec::new()));
+        let client_id = first.client_id();
+        first.session_opened(client_id, SessionId(5));
+        first.add_lease(FileId([1; 16]));
+        let (second, _) = SessionCheckpoint::new(reopen(&record_file));
+        let (_, leases_to_release, ended) = second.session_opened(client_id, SessionId(6));
+        assert_eq!((leases_to_release.len(), ended), (0, Some(SessionId(5))));
+        assert!(
+            reopen(&record_file).leases.is_empty(),
+            "the lease expired with the session"
+        );
+        std::mem::forget(first);
+    }
+}

@@ -1,0 +1,478 @@
+//! Connection pool for storage nodes, with each node's address, health and load.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use dfs_common::{ErrorCode, NodeId, node::NodeState};
+use dfs_proto::{
+    convert::NodeAddress,
+    status::RpcError,
+    stall_timeout::{TimeoutError, StallTimeout, TrafficCounter},
+    transport,
+};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::Instant,
+};
+use tonic::transport::Channel;
+
+/// How long a node is avoided after a failure: about as long as the cluster takes to mark it suspect.
+const AVOID_TIME: Duration = Duration::from_secs(10);
+/// A node that loses a hedged read after this long without a response counts as failed rather than
+/// slow.
+const HUNG_AFTER: Duration = Duration::from_millis(500);
+/// HTTP/2 connections per node. Each connection is served by one thread, so a second one lets large
+/// transfers overlap.
+const CONNECTIONS_PER_NODE: usize = 2;
+/// A chunk upload that takes longer than this indicates a slow link or overloaded storage nodes.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// Maximum concurrent uploads while uploads are slow. Each incomplete upload holds memory on the
+/// storage nodes.
+const SLOW_UPLOADS_MAX: usize = 4;
+/// The newest sample has a weight of 1/8 in the moving average.
+const EWMA_SHIFT: u32 = 3;
+/// Half-life of a latency estimate without new samples. A node that was slow once is retried within
+/// about a minute, and one that is consistently ten times slower than the rest is tried only every
+/// 20 s.
+const LATENCY_HALF_LIFE: Duration = Duration::from_secs(5);
+/// Divisor for the latency of a node on this host, because local reads use no network bandwidth.
+/// Latency still matters: a very slow local disk must not slow down every read.
+const LOCAL_ADVANTAGE: u64 = 4;
+/// Minimum latency assumed for remote nodes, including unsampled ones, when a local host is
+/// configured.
+const REMOTE_LATENCY_MIN: Duration = Duration::from_millis(5);
+
+/// One storage node.
+#[derive(Debug)]
+pub(crate) struct StorageNode {
+    pub(crate) id: NodeId,
+    /// Traffic of all connections to this node.
+    pub(crate) traffic: TrafficCounter,
+    inner: Mutex<StorageNodeState>,
+    in_flight: AtomicUsize,
+    next_connection: AtomicUsize,
+}
+
+/// Exponentially weighted moving average of a node's RPC latency.
+#[derive(Clone, Copy, Debug)]
+struct Latency {
+    us: u64,
+    sampled_at: Instant,
+}
+
+#[derive(Debug)]
+struct StorageNodeState {
+    address: Arc<str>,
+    state: NodeState,
+    failed_at: Option<Instant>,
+    /// When the node, as primary, last failed to reach a write quorum.
+    quorum_failed_at: Option<Instant>,
+    /// `None` before the first call.
+    latency: Option<Latency>,
+    connections: Option<[Connection; CONNECTIONS_PER_NODE]>,
+}
+
+/// A connection to a storage node and its traffic counter.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    pub(crate) channel: Channel,
+    pub(crate) traffic: TrafficCounter,
+}
+
+/// Counts an RPC as in flight until dropped.
+#[derive(Debug)]
+pub(crate) struct InflightGuard {
+    node: Arc<StorageNode>,
+    started: Instant,
+}
+
+/// Rank of a node as a read source. The lowest score is tried first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ReadScore {
+    unhealthy: bool,
+    load_us: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct StoragePool {
+    map: RwLock<HashMap<NodeId, Arc<StorageNode>>>,
+    connect_timeout: Duration,
+    local_host: Option<String>,
+    /// Traffic of all connections to all nodes.
+    pub(crate) traffic: TrafficCounter,
+    /// Whether the last upload was slow, or there has been none yet.
+    uploads_are_slow: AtomicBool,
+    slow_upload_permits: Semaphore,
+}
+
+impl StoragePool {
+    pub(crate) fn new(connect_timeout: Duration, local_host: Option<String>) -> Self {
+        Self {
+            map: RwLock::default(),
+            connect_timeout,
+            local_host,
+            traffic: TrafficCounter::default(),
+            uploads_are_slow: AtomicBool::new(true),
+            slow_upload_permits: Semaphore::new(SLOW_UPLOADS_MAX),
+        }
+    }
+
+    /// Returns a timeout for storage RPCs that excludes time during which a slow link is busy.
+    pub(crate) fn stall_timeout(&self, limit: Duration) -> StallTimeout<'_> {
+        StallTimeout::new(&self.traffic, limit, 0)
+    }
+
+    /// Awaits `call` to `node` on `connection` for at most `limit`, excluding time during which a
+    /// slow link is busy with other transfers.
+    pub(crate) async fn within<T>(
+        &self,
+        limit: Duration,
+        node: &StorageNode,
+        connection: &Connection,
+        call: impl Future<Output = Result<T, RpcError>>,
+    ) -> Result<T, RpcError> {
+        let mut timeout = StallTimeout::new(&connection.traffic, limit, 0).on_one_connection();
+        timeout.wait(call).await.map_err(|late| {
+            if matches!(late, TimeoutError::Unresponsive(_)) && node.has(connection) {
+                // The likely cause is the local network (a lost address or tunnel) rather than the
+                // node, so reconnect to all nodes.
+                let map = self.map.read();
+                map.values().for_each(|node| node.disconnect());
+            }
+            RpcError::from(late)
+        })?
+    }
+
+    /// Records the duration of a chunk upload.
+    pub(crate) fn record_upload_time(&self, time: Duration) {
+        self.uploads_are_slow
+            .store(time >= SLOW_AFTER, Ordering::Relaxed);
+    }
+
+    /// Waits for an upload permit. Returns `None` while uploads are fast and need no permit.
+    pub(crate) async fn upload_permit(&self) -> Option<SemaphorePermit<'_>> {
+        match self.uploads_are_slow.load(Ordering::Relaxed) {
+            true => self.slow_upload_permits.acquire().await.ok(),
+            false => None,
+        }
+    }
+
+    /// Updates node addresses and states from a metadata response.
+    pub(crate) fn update_nodes(&self, addresses: Vec<NodeAddress>) {
+        for address in addresses {
+            match self.get(address.id) {
+                Some(node) => node.update(&address),
+                None => {
+                    let mut map = self.map.write();
+                    map.entry(address.id)
+                        .or_insert_with(|| Arc::new(StorageNode::new(&address, self.traffic.child())));
+                }
+            }
+        }
+    }
+
+    pub(crate) fn get(&self, id: NodeId) -> Option<Arc<StorageNode>> {
+        self.map.read().get(&id).cloned()
+    }
+
+    pub(crate) fn address(&self, id: NodeId) -> Option<Arc<str>> {
+        self.get(id).map(|node| node.address())
+    }
+
+    /// Returns the nodes that failed recently.
+    pub(crate) fn recently_failed(&self) -> Vec<NodeId> {
+        let map = self.map.read();
+        map.values()
+            .filter(|node| node.failed_recently())
+            .map(|node| node.id)
+            .collect()
+    }
+
+    /// Clears all recorded failures. Used when no placement is possible without the failed nodes.
+    pub(crate) fn clear_failures(&self) {
+        let map = self.map.read();
+        map.values().for_each(|node| node.clear_failure());
+    }
+
+    pub(crate) fn record_failure(&self, id: NodeId) {
+        if let Some(node) = self.get(id) {
+            node.lock().failed_at = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn score(&self, node: &StorageNode) -> ReadScore {
+        let inner = node.lock();
+        let host = inner.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let healthy = matches!(
+            inner.state,
+            NodeState::Alive | NodeState::Draining | NodeState::Maintenance
+        );
+        let in_flight = node.in_flight.load(Ordering::Relaxed) as u64;
+        let latency_us = inner.latency.map_or(0, Latency::decayed_us);
+        let load_us = match self.local_host.as_deref() {
+            // The latency already reflects the node's queue depth.
+            Some(local) if local == host => latency_us / LOCAL_ADVANTAGE,
+            Some(_) => (in_flight + 1)
+                .saturating_mul(latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64)),
+            None => (in_flight + 1).saturating_mul(latency_us.max(100)),
+        };
+        ReadScore {
+            unhealthy: !healthy
+                || inner
+                    .failed_at
+                    .is_some_and(|when| when.elapsed() < AVOID_TIME),
+            load_us,
+        }
+    }
+
+    /// Returns the next connection to `node`, round-robin.
+    pub(crate) fn connection(&self, node: &StorageNode) -> Result<Connection, RpcError> {
+        let mut inner = node.lock();
+        if inner.connections.is_none() {
+            let connect = || {
+                let traffic = node.traffic.child();
+                let channel =
+                    transport::connect_for_chunks(&inner.address, self.connect_timeout, &traffic)
+                        .map_err(|error| {
+                        RpcError::new(ErrorCode::Unavailable, format!("node {}: {error}", node.id))
+                    })?;
+                Ok::<_, RpcError>(Connection { channel, traffic })
+            };
+            inner.connections = Some([connect()?, connect()?]);
+        }
+        let turn = node.next_connection.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_NODE;
+        let connection = inner
+            .connections
+            .as_ref()
+            .map(|connections| connections[turn].clone());
+        Ok(connection.expect("initialized above"))
+    }
+}
+
+impl StorageNode {
+    fn new(address: &NodeAddress, traffic: TrafficCounter) -> Self {
+        Self {
+            id: address.id,
+            traffic,
+            inner: Mutex::new(StorageNodeState {
+                address: Arc::from(address.address.as_str()),
+                state: address.state,
+                failed_at: None,
+                quorum_failed_at: None,
+                latency: None,
+                connections: None,
+            }),
+            in_flight: AtomicUsize::new(0),
+            next_connection: AtomicUsize::new(0),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, StorageNodeState> {
+        self.inner.lock()
+    }
+
+    fn update(&self, address: &NodeAddress) {
+        let mut inner = self.lock();
+        inner.state = address.state;
+        if *inner.address != *address.address {
+            inner.address = Arc::from(address.address.as_str());
+            inner.connections = None;
+            inner.failed_at = None;
+            inner.quorum_failed_at = None;
+        }
+    }
+
+    pub(crate) fn address(&self) -> Arc<str> {
+        self.lock().address.clone()
+    }
+
+    pub(crate) fn failed_recently(&self) -> bool {
+        self.lock()
+            .failed_at
+            .is_some_and(|when| when.elapsed() < AVOID_TIME)
+    }
+
+    /// Records that this node, as primary, failed to reach a write quorum.
+    pub(crate) fn record_quorum_failure(&self) {
+        self.lock().quorum_failed_at = Some(Instant::now());
+    }
+
+    /// Returns whether another node should be preferred as primary, because this node may be
+    /// partitioned from its peers.
+    pub(crate) fn failed_quorum_recently(&self) -> bool {
+        self.lock()
+            .quorum_failed_at
+            .is_some_and(|when| when.elapsed() < AVOID_TIME)
+    }
+
+    /// Returns whether `connection` is still used for new RPCs.
+    fn has(&self, connection: &Connection) -> bool {
+        self.lock()
+            .connections
+            .iter()
+            .flatten()
+            .any(|own| own.traffic.ptr_eq(&connection.traffic))
+    }
+
+    /// Discards connections that are presumed dead, so that the next RPC reconnects. RPCs in flight
+    /// keep their connection.
+    fn disconnect(&self) {
+        self.lock().connections = None;
+    }
+
+    /// Records that another replica won a hedged read after this node had not responded for the
+    /// given time.
+    pub(crate) fn record_hedge_loss(&self, waited: Duration) {
+        let mut inner = self.lock();
+        let sample = Latency::now(waited);
+        if inner
+            .latency
+            .is_none_or(|known| known.decayed_us() < sample.us)
+        {
+            inner.latency = Some(sample);
+        }
+        if waited >= HUNG_AFTER {
+            inner.failed_at = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn clear_failure(&self) {
+        self.lock().failed_at = None;
+    }
+
+    pub(crate) fn start(self: &Arc<Self>) -> InflightGuard {
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        InflightGuard {
+            node: self.clone(),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl Latency {
+    fn now(took: Duration) -> Self {
+        Self {
+            us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            sampled_at: Instant::now(),
+        }
+    }
+
+    fn halvings(&self) -> u32 {
+        let halvings = self.sampled_at.elapsed().as_secs() / LATENCY_HALF_LIFE.as_secs();
+        u32::try_from(halvings).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the latency in microseconds, decayed by the age of the estimate.
+    fn decayed_us(self) -> u64 {
+        self.us.checked_shr(self.halvings()).unwrap_or(0)
+    }
+}
+
+impl InflightGuard {
+    /// Records that the RPC succeeded and returns its latency.
+    pub(crate) fn record_success(self) -> Duration {
+        let took = self.started.elapsed();
+        let mut latency = Latency::now(took);
+        let mut inner = self.node.lock();
+        // Replace a decayed average rather than blending the new sample into it.
+        if let Some(Latency { us, .. }) = inner.latency.filter(|known| known.halvings() == 0) {
+            latency.us = us - (us >> EWMA_SHIFT) + (latency.us >> EWMA_SHIFT);
+        }
+        inner.latency = Some(latency);
+        inner.failed_at = None;
+        drop(inner);
+        took
+    }
+}
+
+impl Drop for InflightGuard {
+    fn drop(&mut self) {
+        self.node.in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(id: u32, host: &str, state: NodeState) -> NodeAddress {
+        NodeAddress {
+            id: NodeId(id),
+            address: format!("{host}:4000"),
+            name: String::new(),
+            state,
+        }
+    }
+
+    #[test]
+    fn local_first_then_least_loaded_and_suspects_last() {
+        let nodes = StoragePool::new(Duration::from_secs(1), Some("here".into()));
+        nodes.update_nodes(vec![
+            address(1, "there", NodeState::Suspect),
+            address(2, "there", NodeState::Alive),
+            address(3, "yonder", NodeState::Alive),
+            address(4, "here", NodeState::Alive),
+        ]);
+        let get = |id| nodes.get(NodeId(id)).expect("learned");
+        let _busy = get(2).start();
+        let mut order = vec![1, 2, 3, 4];
+        order.sort_by_key(|id| nodes.score(&get(*id)));
+        assert_eq!(order, [4, 3, 2, 1]);
+        nodes.record_failure(NodeId(4));
+        order.sort_by_key(|id| nodes.score(&get(*id)));
+        assert_eq!(order[..2], [3, 2]);
+        assert_eq!(nodes.recently_failed(), [NodeId(4)]);
+        nodes.clear_failures();
+        assert!(nodes.recently_failed().is_empty());
+    }
+
+    #[test]
+    fn local_node_is_preferred_unless_much_slower() {
+        let nodes = StoragePool::new(Duration::from_secs(1), Some("here".into()));
+        nodes.update_nodes(vec![
+            address(1, "here", NodeState::Alive),
+            address(2, "there", NodeState::Alive),
+        ]);
+        let [local, remote] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
+        let took =
+            |node: &StorageNode, ms| node.lock().latency = Some(Latency::now(Duration::from_millis(ms)));
+        took(&local, 10);
+        local.in_flight.store(4, Ordering::Relaxed);
+        assert!(
+            nodes.score(&local) < nodes.score(&remote),
+            "the remote node has no samples"
+        );
+        took(&remote, 5);
+        assert!(nodes.score(&local) < nodes.score(&remote));
+        took(&local, 300);
+        assert!(nodes.score(&local) > nodes.score(&remote));
+    }
+
+    #[test]
+    fn slow_node_is_retried_after_latency_decays() {
+        let nodes = StoragePool::new(Duration::from_secs(1), None);
+        nodes.update_nodes(vec![
+            address(1, "there", NodeState::Alive),
+            address(2, "yonder", NodeState::Alive),
+        ]);
+        let [usual, slow] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("learned"));
+        let age = |node: &StorageNode, time| node.lock().latency.as_mut().expect("noted").sampled_at -= time;
+        usual.lock().latency = Some(Latency::now(Duration::from_millis(5)));
+        slow.record_hedge_loss(Duration::from_millis(400));
+        assert!(nodes.score(&usual) < nodes.score(&slow));
+        age(&slow, Duration::from_secs(60));
+        assert!(nodes.score(&usual) > nodes.score(&slow));
+        // One response replaces the decayed estimate.
+        slow.record_hedge_loss(Duration::from_secs(400));
+        age(&slow, LATENCY_HALF_LIFE);
+        slow.start().record_success();
+        assert!(nodes.score(&usual) > nodes.score(&slow));
+    }
+}

@@ -1,0 +1,218 @@
+//! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
+
+use std::{
+    fmt::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId, backoff::Backoff};
+use dfs_proto::{status::RpcError, stall_timeout::StallTimeout};
+
+use crate::{Error, chunk, client::ClientInner, error::Attempt, hash::ChunkChecksums, placement::Placement};
+
+/// How much longer than a call to a node an attempt may take. A storage node gives up another one that hangs after a call's
+/// time, and must still be able to say so.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
+
+/// State of storing one chunk.
+struct ChunkUpload<'a> {
+    shared: &'a ClientInner,
+    /// Time limit of one attempt.
+    once: Duration,
+    backoff: Backoff,
+    attempts_left: u32,
+    tried: Vec<Attempt>,
+    no_space: bool,
+}
+
+/// Stores `data` as chunk `index` of `file_id`. Every attempt uses a new chunk id: the bytes of an id never change, and
+/// after a lost answer it is unknown which nodes have them. `attempts` counts all attempts for this version.
+///
+/// # Errors
+/// The error of the metadata (no space, not enough nodes), or no attempt reached the write quorum within the deadline.
+pub(crate) async fn store(
+    shared: &Arc<ClientInner>,
+    file_id: FileId,
+    index: u64,
+    attempts: &AtomicU64,
+    data: &Bytes,
+) -> Result<ChunkRef, Error> {
+    let sums = shared.hashing.checksums(data).await;
+    let options = &shared.options;
+    // Leaves time for a second attempt if the first one meets a node that does not answer.
+    let once =
+        chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, data.len() as u64).min(options.deadline);
+    let _turn = shared
+        .stall_timeout(options.deadline)
+        .wait(shared.storage.upload_permit())
+        .await
+        .map_err(|late| {
+            Error::new(
+                ErrorCode::Io,
+                format!("storing chunk {index}: the chunks before it are not stored yet: {late}"),
+            )
+        })?;
+    let mut stall_timeout = shared.storage.stall_timeout(options.deadline.max(once * 2));
+    let mut state = ChunkUpload {
+        shared,
+        once,
+        backoff: Backoff::new(options.retry),
+        attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
+        tried: Vec::new(),
+        no_space: false,
+    };
+    loop {
+        let chunk_id = ChunkId::derive(file_id, index, attempts.fetch_add(1, Ordering::Relaxed));
+        let attempt = stall_timeout
+            .wait(state.attempt(file_id, chunk_id, data, &sums))
+            .await;
+        let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
+            Ok(replicas) => {
+                let length = u32::try_from(data.len()).expect("chunks are shorter than 4 GiB");
+                return Ok(ChunkRef {
+                    id: chunk_id,
+                    length,
+                    sha256: sums.sha256,
+                    replicas: replicas.into(),
+                });
+            }
+            Err(error) => error,
+        };
+        state.pause(index, error, &mut stall_timeout).await?;
+    }
+}
+
+impl ChunkUpload<'_> {
+    /// The outer error is final; the inner one allows another attempt.
+    async fn attempt(
+        &mut self,
+        file_id: FileId,
+        chunk_id: ChunkId,
+        data: &Bytes,
+        sums: &ChunkChecksums,
+    ) -> Result<Result<Vec<NodeId>, RpcError>, Error> {
+        let Placement {
+            nodes: mut placement,
+            write_quorum,
+        } = self.shared.placements.take().await.map_err(|mut error| {
+            error.tried.append(&mut self.tried);
+            error
+        })?;
+        let (cluster_id, settings) = self.shared.cluster_info().await?;
+        let write_quorum = if write_quorum == 0 {
+            settings.write_quorum
+        } else {
+            write_quorum
+        };
+        let nodes = &self.shared.storage;
+        let failed_quorum = |id: &NodeId| nodes.get(*id).is_some_and(|node| node.failed_quorum_recently());
+        if let Some(lead) = placement.iter().position(|id| !failed_quorum(id)) {
+            placement[..=lead].rotate_right(1);
+        }
+        let Some((primary, others)) = placement.split_first() else {
+            return Ok(Err(RpcError::new(
+                ErrorCode::NotEnoughNodes,
+                "a placement without nodes",
+            )));
+        };
+        let Some(primary) = nodes.get(*primary) else {
+            return Ok(Err(RpcError::new(
+                ErrorCode::Internal,
+                format!("node {primary} has no address"),
+            )));
+        };
+        let put = chunk::PutRequest {
+            cluster_id,
+            file_id,
+            chunk_id,
+            data: data.clone(),
+            sums,
+            write_quorum,
+        };
+        let outcome = chunk::put(nodes, &primary, others, self.once, put).await;
+        Ok(self.evaluate(&primary, write_quorum, outcome))
+    }
+
+    fn evaluate(
+        &mut self,
+        primary: &crate::storage_pool::StorageNode,
+        quorum: u32,
+        outcome: Result<chunk::PutOutcome, RpcError>,
+    ) -> Result<Vec<NodeId>, RpcError> {
+        let nodes = &self.shared.storage;
+        match outcome {
+            Ok(stored) => {
+                let mut message =
+                    format!("only {} of {quorum} replicas are durable", stored.nodes.len());
+                for (node, error) in &stored.failed {
+                    nodes.record_failure(*node);
+                    tracing::debug!(%node, %error, "cannot write a replica");
+                    let _ = write!(message, "; node {node}: {error}");
+                }
+                if stored.nodes.len() >= quorum as usize {
+                    return Ok(stored.nodes);
+                }
+                primary.record_quorum_failure();
+                let is_full = |(_, error): &(NodeId, RpcError)| error.code == ErrorCode::NoSpace;
+                self.no_space |= !stored.failed.is_empty() && stored.failed.iter().all(is_full);
+                let error = RpcError::new(ErrorCode::Unavailable, message);
+                Error::note(&mut self.tried, &primary.address(), &error);
+                Err(error)
+            }
+            Err(error) => {
+                nodes.record_failure(primary.id);
+                self.no_space |= error.code == ErrorCode::NoSpace;
+                Error::note(&mut self.tried, &primary.address(), &error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits before the next attempt, or returns the final error.
+    async fn pause(
+        &mut self,
+        index: u64,
+        error: RpcError,
+        stall_timeout: &mut StallTimeout<'_>,
+    ) -> Result<(), Error> {
+        let final_now = matches!(
+            error.code,
+            ErrorCode::WrongCluster | ErrorCode::Incompatible | ErrorCode::TooLarge
+        );
+        self.attempts_left -= 1;
+        // The first retry comes almost at once, because other nodes are probably healthy.
+        let delay = match self.backoff.attempts() {
+            0 => self.backoff.next_delay(&mut rand::rng()) / 20,
+            _ => self.backoff.next_delay(&mut rand::rng()),
+        };
+        if final_now || self.attempts_left == 0 || delay >= stall_timeout.remaining() {
+            let code = match error.code {
+                _ if self.no_space => ErrorCode::NoSpace,
+                code if final_now => code,
+                _ => ErrorCode::Io,
+            };
+            let message = format!(
+                "storing chunk {index}: {} (limit {:?})",
+                error.message,
+                stall_timeout.limit()
+            );
+            return Err(Error {
+                code,
+                message,
+                tried: std::mem::take(&mut self.tried),
+                is_local: false,
+            });
+        }
+        tokio::select! {
+            _ = stall_timeout.wait(tokio::time::sleep(delay)) => Ok(()),
+            () = self.shared.meta.stop.cancelled() => {
+                Err(Error::new(ErrorCode::Io, format!("storing chunk {index}: this client is being closed")))
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Reports from storage nodes about their disks (volumes) and scrubs.
+//!
+//! Times are nanoseconds since the Unix epoch, by the clock of the node.
+
+use crate::Uuid;
+
+/// The latest report about a disk.
+#[derive(Clone, PartialEq, Debug)]
+pub struct DiskReport {
+    /// Random id stored in the volume's identity file.
+    pub id: Uuid,
+    /// Path of the data directory on its node.
+    pub path: String,
+    /// Why the disk is offline; `None` while it is online.
+    pub failure: Option<String>,
+    /// Capacity for chunks in bytes.
+    pub capacity_bytes: u64,
+    /// Bytes of chunk files.
+    pub used_bytes: u64,
+    /// Number of chunk files.
+    pub chunk_count: u64,
+    /// Number of quarantined replicas, and their total size in bytes.
+    pub quarantined: (u64, u64),
+    /// State of its scrub.
+    pub scrub: ScrubReport,
+}
+
+/// The state of a scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ScrubState {
+    /// No pass is planned.
+    #[default]
+    Off,
+    /// Waiting for the next scheduled pass.
+    Waiting,
+    /// A pass is in progress.
+    Running,
+    /// Paused by an administrator.
+    Paused,
+}
+
+/// State and progress of a disk's scrub.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct ScrubReport {
+    /// The current state.
+    pub state: ScrubState,
+    /// Start of the pass in progress; 0 if there is none.
+    pub started_ns: i64,
+    /// Chunks verified in this pass.
+    pub chunks: u64,
+    /// Bytes verified.
+    pub bytes: u64,
+    /// Corrupt replicas found in this pass.
+    pub bad: u64,
+    /// Fraction of the pass that is done, 0 to 1.
+    pub done: f64,
+    /// Bytes per second over the last minute, including pauses.
+    pub bytes_per_s: f64,
+    /// Milliseconds until the end of the pass, if known.
+    pub eta_ms: Option<u64>,
+    /// Start of the next pass; 0 if none is planned.
+    pub next_ns: i64,
+    /// The last complete pass.
+    pub last: Option<ScrubPass>,
+}
+
+/// Statistics of a completed scrub pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ScrubPass {
+    /// Start time.
+    pub started_ns: i64,
+    /// End time.
+    pub ended_ns: i64,
+    /// Chunks verified.
+    pub chunks: u64,
+    /// Bytes verified.
+    pub bytes: u64,
+    /// Corrupt replicas found.
+    pub bad: u64,
+}
+
+/// An administrator's action on scrubbing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScrubAction {
+    /// Start a full pass now, even if one is in progress or paused.
+    Start,
+    /// Pause until [`ScrubAction::Resume`].
+    Pause,
+    /// Continue after a pause.
+    Resume,
+}
+
+/// A scrub command for a node, which applies to all its disks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScrubCommand {
+    /// Sequence number. A node executes each command once.
+    pub seq: u64,
+    /// The action to take.
+    pub action: ScrubAction,
+}
+
+/// An event on a disk, which is reported once.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskEvent {
+    /// Random id stored in the volume's identity file.
+    pub id: Uuid,
+    /// Path of the data directory on its node.
+    pub path: String,
+    /// What happened.
+    pub kind: DiskEventKind,
+}
+
+/// The kind of a [`DiskEventKind`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DiskEventKind {
+    /// The disk was taken offline.
+    Failed {
+        /// Human-readable cause.
+        reason: String,
+        /// Number of replicas on the disk.
+        replicas: u64,
+    },
+    /// The disk is back online.
+    Returned,
+    /// A scrub pass completed.
+    Pass(ScrubPass),
+}

@@ -1,0 +1,405 @@
+//! Failpoints (crash points): named places between two durable steps where a test can kill the
+//! process.
+//!
+//! Killing a process at a random time rarely hits a window such as the one between a rename and the
+//! following fsync, so each such window has a [`Failpoint`]. With `DFS_CRASH_POINT=NAME[:N]` in its
+//! environment, a process sends itself SIGKILL when it hits that failpoint for the `N`-th time
+//! (default 1). Nothing is unwound or flushed, exactly as if it had been killed from outside.
+//!
+//! A failpoint that is not armed costs one relaxed load. docs/crash-points.md describes the
+//! recovery from each failpoint and names its test.
+
+use std::{
+    env,
+    ffi::OsString,
+    fmt,
+    io::{self, Write as _},
+    sync::atomic::{AtomicU16, AtomicU64, Ordering},
+};
+
+/// The environment variable that arms a failpoint: `NAME` or `NAME:N`.
+pub const VARIABLE: &str = "DFS_CRASH_POINT";
+
+macro_rules! failpoints {
+    ($($(#[doc = $doc:literal])+ $point:ident = $name:literal,)+) => {
+        /// A named place between two durable steps.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Failpoint {
+            $($(#[doc = $doc])+ $point,)+
+        }
+
+        impl Failpoint {
+            /// All failpoints.
+            pub const ALL: &'static [Self] = &[$(Self::$point,)+];
+
+            /// The name used in the environment variable and in the documentation.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$point => $name,)+
+                }
+            }
+        }
+    };
+}
+
+failpoints! {
+    /// Storage: all bytes and the footer are in the temporary file, but nothing is synced.
+    ChunkWritten = "chunk-written",
+    /// Storage: the temporary file is synced, but not renamed.
+    ChunkSynced = "chunk-synced",
+    /// Storage: the file has its final name, but its directory is not synced.
+    ChunkRenamed = "chunk-renamed",
+    /// Storage primary: the local replica is durable, but not acknowledged.
+    PrimaryStored = "primary-stored",
+    /// Storage secondary or repair target: the replica is durable, but not acknowledged to the
+    /// sender.
+    ReplicaStored = "replica-stored",
+    /// Storage primary: a write quorum of replicas is durable, but the client has no response.
+    QuorumStored = "quorum-stored",
+    /// Storage primary: a replica became durable after the response, but is not reported to the
+    /// leader.
+    LateReplicaStored = "late-replica-stored",
+    /// Storage: chunks are deleted, but the deletion is not reported to the leader.
+    ChunksDeleted = "chunks-deleted",
+    /// Storage: the volume has its identity file, but was never registered.
+    IdentityWritten = "identity-written",
+    /// Storage: the node is registered, but its node id is not saved.
+    NodeRegistered = "node-registered",
+    /// Storage: the leader has processed a page of a full chunk report, but the response was not
+    /// handled.
+    ChunkReportSent = "chunk-report-sent",
+    /// Storage repair source: the target has its replica, but the result is not reported to the
+    /// leader.
+    RepairCopied = "repair-copied",
+    /// Metadata leader: a storage node's registration is committed, but the node has no response.
+    RegistrationApplied = "registration-applied",
+    /// Metadata leader: a page of a chunk report was compared with the metadata, but the result is
+    /// not committed.
+    ChunkReportCompared = "chunk-report-compared",
+    /// Metadata leader: the result for a page of a chunk report is committed, but the node has no
+    /// response.
+    ChunkReportApplied = "chunk-report-applied",
+    /// Metadata leader: a storage node has reported pending deletes as done, but this is not
+    /// committed.
+    DeletionReported = "deletion-reported",
+    /// Metadata leader: the other replicas were confirmed, but the excess replica is still in the
+    /// metadata.
+    TrimConfirmed = "trim-confirmed",
+    /// Metadata leader: the excess replica was removed from the metadata, but its node has no
+    /// delete command.
+    TrimRecorded = "trim-recorded",
+    /// Storage: a corrupt replica was renamed into quarantine, but its old directory is not synced.
+    QuarantineRenamed = "quarantine-renamed",
+    /// Storage: a corrupt replica was quarantined, but not reported to the leader.
+    ReplicaQuarantined = "replica-quarantined",
+    /// Storage: a replica that became readable again was restored from quarantine, but not reported
+    /// to the leader.
+    ReplicaReinstated = "replica-reinstated",
+    /// Storage: a scrub has verified chunks, but its progress is not saved.
+    ScrubVerified = "scrub-verified",
+    /// Storage: the node id is saved in only some of the volumes' identity files.
+    VolumeIdentityWritten = "volume-identity-written",
+    /// Metadata leader: a corrupt replica was removed from the metadata, but its node has no
+    /// response.
+    CorruptReplicaDropped = "corrupt-replica-dropped",
+    /// Metadata leader: a repair source has reported finished jobs, but this is not committed.
+    RepairReported = "repair-reported",
+    /// Metadata leader: trash entries have become garbage, but no garbage is released.
+    TrashDropped = "trash-dropped",
+    /// Metadata leader: garbage was released, but no node has a delete command.
+    GarbageReleased = "garbage-released",
+    /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
+    OrphanDeleteScheduled = "orphan-delete-scheduled",
+    /// Metadata leader: replica acks are committed, but their sender has no response.
+    ReplicaAcksApplied = "replica-acks-applied",
+    /// Metadata leader: a create is committed, but the client has no response.
+    CreateApplied = "create-applied",
+    /// Metadata leader: a file commit is applied, but the client has no response.
+    CommitApplied = "commit-applied",
+    /// Metadata leader: a restore from the trash is committed, but the client has no response.
+    RestoreApplied = "restore-applied",
+    /// Metadata: entries were written to a log file that is not synced.
+    LogWritten = "log-written",
+    /// Metadata: log entries are synced, but not acknowledged.
+    LogFlushed = "log-flushed",
+    /// Metadata: a vote is durable, but the candidate has no response.
+    VoteSaved = "vote-saved",
+    /// Metadata: the purge position of the log is durable, but the purged files still exist.
+    LogPurged = "log-purged",
+    /// Metadata: a log file is sealed at its final length, but the next file does not exist.
+    LogSealed = "log-sealed",
+    /// Metadata: the next log file has its final name, but the directory is not synced.
+    LogRenamed = "log-renamed",
+    /// Metadata: a purged log file was removed, but the directory is not synced.
+    LogRemoved = "log-removed",
+    /// Metadata: one purged log file is durably removed, but others may still exist.
+    LogShortened = "log-shortened",
+    /// Metadata: a snapshot is written and synced under its temporary name.
+    SnapshotWritten = "snapshot-written",
+    /// Metadata: a snapshot has its final name, but the directory is not synced.
+    SnapshotRenamed = "snapshot-renamed",
+    /// Metadata: a snapshot is durable under its final name, but older snapshots and the log
+    /// entries it covers still exist.
+    SnapshotDurable = "snapshot-durable",
+    /// Metadata follower: a snapshot was received completely, under its temporary name.
+    SnapshotReceived = "snapshot-received",
+    /// Metadata follower: a received snapshot has its final name, but is not loaded into memory.
+    SnapshotAdopted = "snapshot-adopted",
+    /// Metadata follower: a received snapshot is loaded, but the old log is not purged.
+    SnapshotInstalled = "snapshot-installed",
+    /// Metadata: the identity file marks the node as a founding member, but the membership is not
+    /// written.
+    BootstrapStarted = "bootstrap-started",
+    /// Joining metadata node: the identity file marks the node as incomplete.
+    JoinStarted = "join-started",
+    /// Joining metadata node: the leader's vote is durable, but no entry was accepted from the
+    /// leader.
+    JoinVoted = "join-voted",
+    /// Joining metadata node: the node has caught up, but its identity file does not mark it as
+    /// complete.
+    JoinCaughtUp = "join-caught-up",
+    /// Metadata leader: a new node was added as a learner, but not promoted to voter.
+    MemberLearner = "member-learner",
+    /// Metadata: a joint membership was applied, but the final membership is not written.
+    MembershipJoint = "membership-joint",
+    /// Metadata: the node has learned of its removal, but its identity file does not record it.
+    RemovalReceived = "removal-received",
+    /// Metadata: the leader has transferred leadership to this node, which has not started the
+    /// election yet.
+    LeaderTransferReceived = "leader-transfer-received",
+    /// `dfs-meta restore`, `dfs-meta rescue`: the identity file marks the directory as unfinished.
+    RecoveryStarted = "recovery-started",
+    /// `dfs-meta restore`, `dfs-meta rescue`: the snapshot with the new membership is written.
+    RecoverySnapshotWritten = "recovery-snapshot-written",
+    /// `dfs-meta restore`, `dfs-meta rescue`: the vote is saved.
+    RecoveryVoted = "recovery-voted",
+    /// `dfs-meta restore`, `dfs-meta rescue`: the log is purged, but the final identity file is not
+    /// written.
+    RecoveryPurged = "recovery-purged",
+    /// Client: a file was created, but none of its content is stored.
+    CreateAcknowledged = "create-acknowledged",
+    /// Client: all chunks of a file are stored, but the file is not committed.
+    CommitChunksStored = "commit-chunks-stored",
+    /// Client: a file is committed, but the writer has not received the result.
+    CommitAcknowledged = "commit-acknowledged",
+    /// Client: a lock is granted, but not checkpointed for session resume.
+    LockGranted = "lock-granted",
+    /// Mount: an open file is checkpointed for mount takeover, but the kernel has not received its
+    /// handle.
+    HandleRecorded = "handle-recorded",
+    /// `dfsctl upload`: a chunk is stored, but not recorded in the manifest.
+    UploadStored = "upload-stored",
+    /// `dfsctl upload`: a chunk is recorded in the manifest.
+    UploadRecorded = "upload-recorded",
+    /// `dfsctl upload`: the file is committed, but the manifest still exists.
+    UploadCommitted = "upload-committed",
+    /// `dfsctl meta backup`: the backup is complete under its temporary name.
+    BackupWritten = "backup-written",
+}
+
+/// Discriminant of the armed failpoint plus one, or 0 if none is armed.
+static ARMED: AtomicU16 = AtomicU16::new(0);
+/// Number of hits left; the last one kills the process.
+static HITS_LEFT: AtomicU64 = AtomicU64::new(0);
+
+/// An armed failpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ArmedFailpoint {
+    /// Where the process is killed.
+    pub point: Failpoint,
+    /// The number of the hit that kills the process, starting at 1.
+    pub hit: u64,
+}
+
+impl fmt::Display for ArmedFailpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { point, hit } = self;
+        write!(
+            f,
+            "{VARIABLE} is set: this process will kill itself at hit {hit} of {}",
+            point.name()
+        )
+    }
+}
+
+/// An invalid value of [`VARIABLE`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ArmError {
+    /// No failpoint has this name.
+    #[error(
+        "{VARIABLE}: unknown crash point {name:?}; valid names are {}; unset the variable for \
+         normal operation",
+        known_names()
+    )]
+    Unknown {
+        /// The name that was given.
+        name: String,
+    },
+    /// The number after the colon is invalid.
+    #[error(
+        "{VARIABLE}: invalid hit count {count:?}; use NAME or NAME:N with N at least 1, or \
+         unset the variable for normal operation"
+    )]
+    InvalidCount {
+        /// The text after the colon.
+        count: String,
+    },
+}
+
+fn known_names() -> String {
+    Failpoint::ALL
+        .iter()
+        .map(|point| point.name())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// Arms the failpoint named in the environment, if any. `main` calls this once and logs the result
+/// as a warning, so that a forgotten variable is easy to diagnose.
+///
+/// # Errors
+/// Fails if the name is unknown or the hit count is invalid.
+pub fn arm() -> Result<Option<ArmedFailpoint>, ArmError> {
+    let armed = env::var_os(VARIABLE)
+        .filter(|text| !text.is_empty())
+        .map(parse)
+        .transpose()?;
+    if let Some(ArmedFailpoint { point, hit }) = armed {
+        HITS_LEFT.store(hit, Ordering::Relaxed);
+        ARMED.store(point as u16 + 1, Ordering::Relaxed);
+    }
+    Ok(armed)
+}
+
+fn parse(text: OsString) -> Result<ArmedFailpoint, ArmError> {
+    let text = text.to_string_lossy();
+    let (name, count) = text.split_once(':').unwrap_or((&text, "1"));
+    let point = Failpoint::ALL
+        .iter()
+        .copied()
+        .find(|point| point.name() == name);
+    let point = point.ok_or_else(|| ArmError::Unknown {
+        name: name.to_owned(),
+    })?;
+    let hit = count.parse().ok().filter(|hit| *hit > 0);
+    let hit = hit.ok_or_else(|| ArmError::InvalidCount {
+        count: count.to_owned(),
+    })?;
+    Ok(ArmedFailpoint { point, hit })
+}
+
+/// Marks a place between two durable steps. Kills the process if this failpoint is armed.
+#[inline]
+pub fn hit(point: Failpoint) {
+    if ARMED.load(Ordering::Relaxed) == point as u16 + 1 {
+        count_hit(point);
+    }
+}
+
+#[cold]
+fn count_hit(point: Failpoint) {
+    // Other threads may get here while the process is dying. That wraps the counter, which is
+    // harmless.
+    if HITS_LEFT.fetch_sub(1, Ordering::Relaxed) != 1 {
+        return;
+    }
+    // Ignore errors: standard error may be closed.
+    drop(writeln!(
+        io::stderr(),
+        "crash point {}: this process kills itself",
+        point.name()
+    ));
+    // SAFETY: a plain system call on our own process, which touches no memory.
+    unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
+    // Signal delivery is asynchronous, and this thread must not run past the failpoint.
+    loop {
+        std::thread::park();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, os::unix::process::ExitStatusExt as _, process::Command};
+
+    use super::*;
+
+    fn parsed(text: &str) -> Result<(&'static str, u64), String> {
+        parse(text.into())
+            .map(|armed| (armed.point.name(), armed.hit))
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn parses_name_with_optional_hit_count() {
+        assert_eq!(parsed("chunk-renamed"), Ok(("chunk-renamed", 1)));
+        assert_eq!(parsed("chunk-renamed:7"), Ok(("chunk-renamed", 7)));
+        for text in [
+            "chunk-renamed:0",
+            "chunk-renamed:",
+            "chunk-renamed:-1",
+            "chunk-renamed:1:2",
+        ] {
+            assert!(
+                parsed(text).is_err_and(|error| error.contains("invalid hit count")),
+                "{text}"
+            );
+        }
+        let error = parsed("chunk-renmaed").expect_err("misspelled");
+        assert!(
+            error.contains("chunk-renmaed")
+                && error.contains("chunk-renamed")
+                && error.contains("unset"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn names_are_unique_and_match_variants() {
+        let names: BTreeSet<_> = Failpoint::ALL.iter().map(|point| point.name()).collect();
+        assert_eq!(names.len(), Failpoint::ALL.len());
+        for point in Failpoint::ALL {
+            let variant = format!("{point:?}").to_lowercase();
+            assert_eq!(point.name().replace('-', ""), variant);
+        }
+    }
+
+    /// Run by the next test in a child process.
+    #[test]
+    #[ignore = "dies"]
+    fn dies_at_third_hit() {
+        let armed = arm().expect("known").expect("set");
+        assert_eq!(armed.hit, 3);
+        for _ in 0..9 {
+            hit(Failpoint::ChunkWritten);
+        }
+        for count in 1..=3 {
+            println!("hit {count}");
+            hit(Failpoint::ChunkRenamed);
+        }
+        unreachable!("killed before");
+    }
+
+    #[test]
+    fn process_is_killed_at_requested_hit() {
+        let me = env::current_exe().expect("known");
+        let mut child = Command::new(me);
+        child.args([
+            "--ignored",
+            "--exact",
+            "--nocapture",
+            "failpoint::tests::dies_at_third_hit",
+        ]);
+        let output = child
+            .env(VARIABLE, "chunk-renamed:3")
+            .output()
+            .expect("runs");
+        assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{output:?}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("hit 3"), "{stdout}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("crash point chunk-renamed"),
+            "{output:?}"
+        );
+    }
+}

@@ -1,0 +1,659 @@
+//! Disaster recovery: bootstraps a single-node cluster from a backup (restore) or from the last
+//! surviving member (rescue). Both run offline.
+//!
+//! ```text
+//! identity: unfinished ── snapshot with one member ── log: vote, purged ── identity: member, new epoch
+//! ```
+//!
+//! After a crash between any two steps, no node starts on the directory, and the command can be run
+//! again: a restore starts over, a rescue continues from what is on disk.
+//!
+//! The log is reset, which also removes corruption that prevents a node from starting. A rescue
+//! skips corrupt log ranges that the snapshot covers; otherwise it stops before the corruption and
+//! reports the lost entries.
+//!
+//! The new epoch fences the nodes of the old cluster: messages from another epoch are rejected.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use dfs_common::{
+    ClusterId,
+    backup::{self, BackupError},
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+    units::format_utc,
+};
+use openraft::{
+    CommittedLeaderId, Membership,
+    storage::{RaftLogStorage as _, RaftStateMachine as _},
+};
+
+use super::{
+    DataDirError, Member, StartError,
+    data_dir::DataDir,
+    state_machine::StateMachine,
+    types::{LogId, MetaNode, SnapshotMeta, StoredMembership, Vote},
+};
+use crate::{
+    fsm::{RULES, Restored, SnapshotError, State},
+    store::{
+        SnapshotHeader, LogStore, SnapshotDir, StoreError,
+        journal::{self, SalvagedLog},
+    },
+};
+
+/// An error from a restore or rescue.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// The recorded term has no successor.
+    #[error(
+        "cannot start a new term: the recorded term is the largest possible one; restore an earlier backup"
+    )]
+    TermOverflow,
+    /// The backup is invalid.
+    #[error("cannot use {path}: {source}")]
+    Backup {
+        /// The backup file.
+        path: PathBuf,
+        /// The cause.
+        source: BackupError,
+    },
+    /// The state in the backup cannot be read.
+    #[error("cannot use {path}: {source}")]
+    State {
+        /// The backup file.
+        path: PathBuf,
+        /// The cause.
+        source: SnapshotError,
+    },
+    /// The clock of this machine, or of the node that created the backup, is wrong.
+    #[error(
+        "cannot restore a backup from the future: the local time is {now} UTC, but the backup \
+         was created at {made} UTC. Set the clock first, because the new epoch is derived \
+         from it and must exceed that of any earlier restore. If the clock is right, add \
+         --epoch-above {epoch}"
+    )]
+    Clock {
+        /// The time of this machine.
+        now: String,
+        /// The time of the backup.
+        made: String,
+        /// The epoch in the backup.
+        epoch: u64,
+    },
+    /// The directory already has data.
+    #[error(
+        "cannot restore into {path}: the directory already holds data of a metadata node. Use \
+         a new directory"
+    )]
+    NotEmpty {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// The directory has no data that could be rescued.
+    #[error("cannot rescue {path}: the directory holds no cluster metadata, so there is nothing to \
+     rescue")]
+    NothingToRescue {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// The directory or its contents cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// An I/O error.
+    #[error("cannot use {path}: {source}")]
+    Io {
+        /// The file or directory that was accessed.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+}
+
+impl From<DataDirError> for RecoveryError {
+    fn from(error: DataDirError) -> Self {
+        Self::Start(error.into())
+    }
+}
+
+impl From<StoreError> for RecoveryError {
+    fn from(error: StoreError) -> Self {
+        Self::Start(error.into())
+    }
+}
+
+fn raft(error: impl ToString) -> RecoveryError {
+    RecoveryError::Start(StartError::Raft(error.to_string()))
+}
+
+/// The state from which the recovered cluster starts.
+struct RecoveredState {
+    state: State,
+    last: LogId,
+    /// The highest term in which the node is known to have voted.
+    voted: u64,
+    now_ns: i64,
+    cluster: ClusterId,
+    epoch: u64,
+    /// Whether the log had entries that could not be read.
+    has_lost: bool,
+    /// The index after the last one that the loaded snapshot or backup covers.
+    next: u64,
+}
+
+/// Tolerated clock skew between two machines, in nanoseconds.
+const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
+
+/// Creates the data directory of `me` from the backup at `from`. Returns the backup header and the
+/// new epoch, which is greater than `epoch_above`.
+///
+/// # Errors
+/// The backup is corrupt, the directory has data, or the backup is from the future and
+/// `epoch_above` is not set.
+pub async fn restore(
+    from: &Path,
+    data_dir: &Path,
+    me: &Member,
+    epoch_above: Option<u64>,
+) -> Result<(backup::BackupHeader, u64), RecoveryError> {
+    let bad = |source: BackupError| RecoveryError::Backup {
+        path: from.to_owned(),
+        source,
+    };
+    let io = |path: &Path| {
+        let path = path.to_owned();
+        move |source| RecoveryError::Io { path, source }
+    };
+    // Check the whole backup before creating anything.
+    let (head, _) = backup::verify(fs::File::open(from).map_err(io(from))?).map_err(bad)?;
+    let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
+    backup::skip_header(&mut file).map_err(bad)?;
+    let state = State::read_snapshot(&mut file).map_err(|source| RecoveryError::State {
+        path: from.to_owned(),
+        source,
+    })?;
+    let cluster = state
+        .cluster_id()
+        .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
+    let done_ns = unix_now_ns();
+    if epoch_above.is_none() && done_ns.saturating_add(CLOCK_SKEW_MAX_NS) < head.created_ns {
+        return Err(RecoveryError::Clock {
+            now: format_utc(done_ns),
+            made: format_utc(head.created_ns),
+            epoch: head.epoch,
+        });
+    }
+    let is_new = !data_dir.join("IDENTITY").exists();
+    let dir = DataDir::lock(data_dir, me)?;
+    if !is_new && dir.unfinished() != "restore" {
+        return Err(RecoveryError::NotEmpty {
+            path: data_dir.to_owned(),
+        });
+    }
+    dir.set_unfinished("restore")?;
+    for part in ["raft", "snapshots"].map(|part| data_dir.join(part)) {
+        if part.exists() {
+            fs::remove_dir_all(&part).map_err(io(&part))?;
+        }
+    }
+    let last = LogId::new(
+        CommittedLeaderId::new(head.last_term, me.raft_id),
+        head.last_index,
+    );
+    // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
+    // future, or the deleted data would be retained until then.
+    let now_ns = head.created_ns.max(state.backup_ns());
+    let next = head.last_index + 1;
+    let epoch = head.epoch.max(epoch_above.unwrap_or(0));
+    let origin = RecoveredState {
+        state,
+        last,
+        voted: 0,
+        now_ns,
+        cluster,
+        epoch,
+        has_lost: false,
+        next,
+    };
+    let restored = Restored {
+        as_of_ns: head.created_ns,
+        done_ns,
+        rescued: false,
+    };
+    let epoch = bootstrap_single_node(&dir, me, origin, restored).await?;
+    Ok((head, epoch))
+}
+
+/// The recoverable state in a data directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RescueReport {
+    /// The node that owns the directory, with its address in the membership.
+    pub me: Member,
+    /// The cluster that the node belonged to.
+    pub cluster: ClusterId,
+    /// Names of the voters in the last membership, including this node.
+    pub voters: Vec<String>,
+    /// Index of the last log entry.
+    pub last_index: u64,
+    /// Term of that entry.
+    pub last_term: u64,
+    /// Index of the last entry known to be committed.
+    pub committed_index: u64,
+    /// Cluster time of the last applied batch, in nanoseconds since the Unix epoch.
+    pub last_ns: i64,
+    /// Whether the node was a full member. If not, it may lack entries that it had acknowledged.
+    pub complete: bool,
+    /// Number of inodes.
+    pub inodes: u64,
+    /// Number of chunks.
+    pub chunks: u64,
+    /// One description per corrupt part of the log.
+    pub damage: Vec<String>,
+    /// First and last index of the entries that are lost to corruption.
+    pub lost: Option<(u64, u64)>,
+}
+
+/// Reports what a rescue of `data_dir` would recover. Modifies nothing that a normal start would
+/// not modify.
+///
+/// # Errors
+/// The directory cannot be read.
+pub async fn inspect(data_dir: &Path) -> Result<RescueReport, RecoveryError> {
+    Ok(replay(&lock_data_dir(data_dir)?).await?.0)
+}
+
+/// Makes the node that owns the directory the only member of its cluster. Returns the new epoch, which is higher than
+/// `epoch_above`. `address` is the new address of the node, if it changes.
+///
+/// # Errors
+/// The directory cannot be read or written.
+pub async fn rescue(
+    data_dir: &Path,
+    address: Option<&str>,
+    epoch_above: Option<u64>,
+) -> Result<u64, RecoveryError> {
+    let dir = lock_data_dir(data_dir)?;
+    let (inspect, mut origin) = replay(&dir).await?;
+    origin.epoch = origin.epoch.max(epoch_above.unwrap_or(0));
+    let mut me = inspect.me;
+    if let Some(address) = address {
+        address.clone_into(&mut me.address);
+    }
+    let restored = Restored {
+        as_of_ns: inspect.last_ns,
+        done_ns: unix_now_ns(),
+        rescued: true,
+    };
+    dir.set_unfinished("rescue")?;
+    bootstrap_single_node(&dir, &me, origin, restored).await
+}
+
+fn lock_data_dir(data_dir: &Path) -> Result<DataDir, RecoveryError> {
+    let (name, raft_id) = DataDir::owner(data_dir)?.ok_or_else(|| nothing_to_rescue(data_dir))?;
+    let me = Member {
+        raft_id,
+        name,
+        address: String::new(),
+    };
+    Ok(DataDir::lock(data_dir, &me)?)
+}
+
+fn nothing_to_rescue(path: &Path) -> RecoveryError {
+    RecoveryError::NothingToRescue {
+        path: path.to_owned(),
+    }
+}
+
+/// Replays the whole log, including entries not known to be committed: they may have been committed
+/// and acknowledged.
+async fn replay(dir: &DataDir) -> Result<(RescueReport, RecoveredState), RecoveryError> {
+    let path = dir.path().join("snapshots");
+    let snapshots = Arc::new(SnapshotDir::open(&path)?);
+    let mut replica = StateMachine::open(snapshots, &path, None, RULES)?;
+    let covered = replica.applied().map(|id| id.index);
+    let after_snapshot = covered.map_or(0, |index| index + 1);
+    let mut next = after_snapshot;
+    let log = SalvagedLog::open(&dir.path().join("raft"), next)?;
+    loop {
+        // Read in batches, because the log may not fit in memory.
+        let entries = log.read(next)?;
+        let Some(last) = entries.last() else { break };
+        next = last.log_id.index + 1;
+        replica.apply(entries).await.map_err(raft)?;
+    }
+    let (last, membership) = replica.applied_state().await.map_err(raft)?;
+    let (state, _) = replica.clone_state();
+    let (Some(last), Some(cluster)) = (last, state.cluster_id()) else {
+        return Err(match log.purged {
+            Some(purged) => StoreError::NoSnapshot {
+                path,
+                purged: purged.index,
+                found: 0,
+            }
+            .into(),
+            None => nothing_to_rescue(dir.path()),
+        });
+    };
+    let (name, raft_id) = DataDir::owner(dir.path())?.ok_or_else(|| nothing_to_rescue(dir.path()))?;
+    let members = membership.membership();
+    let address = members
+        .get_node(&raft_id)
+        .map(|node| node.address.clone())
+        .unwrap_or_default();
+    let counters = state.counters();
+    let inspect = RescueReport {
+        me: Member {
+            raft_id,
+            name,
+            address,
+        },
+        cluster,
+        voters: members
+            .voter_ids()
+            .filter_map(|id| Some(members.get_node(&id)?.name.clone()))
+            .collect(),
+        last_index: last.index,
+        last_term: last.leader_id.term,
+        committed_index: log
+            .committed
+            .map(|id| id.index)
+            .max(covered)
+            .unwrap_or(0)
+            .min(last.index),
+        last_ns: replica.now_ns(),
+        complete: dir.is_complete(),
+        inodes: counters.inodes,
+        chunks: counters.chunks,
+        damage: log.damage,
+        lost: log.lost,
+    };
+    let voted = log.vote.map_or(0, |vote| vote.leader_id.term);
+    let now_ns = replica.now_ns();
+    let epoch = dir.epoch();
+    let has_lost = inspect.lost.is_some();
+    let origin = RecoveredState {
+        state,
+        last,
+        voted,
+        now_ns,
+        cluster,
+        epoch,
+        has_lost,
+        next: after_snapshot,
+    };
+    Ok((inspect, origin))
+}
+
+/// Writes the snapshot, log and identity file of the new single-node cluster. Returns its epoch.
+async fn bootstrap_single_node(
+    dir: &DataDir,
+    me: &Member,
+    origin: RecoveredState,
+    restored: Restored,
+) -> Result<u64, RecoveryError> {
+    let RecoveredState {
+        mut state,
+        last,
+        voted,
+        now_ns,
+        cluster,
+        epoch,
+        has_lost,
+        next,
+    } = origin;
+    let next_term = voted
+        .max(last.leader_id.term)
+        .checked_add(1)
+        .ok_or(RecoveryError::TermOverflow)?;
+    failpoint::hit(Failpoint::RecoveryStarted);
+    let done_ns = restored.done_ns.max(now_ns);
+    // Trash entries do not age while the cluster is down.
+    state.pass_time(now_ns, done_ns);
+    // Small enough for applications that store inode numbers as floating-point values.
+    let leap = 1 + u64::from(rand::random::<u16>());
+    state.go_on_from(
+        last.index,
+        Restored {
+            done_ns,
+            ..restored
+        },
+        leap,
+    );
+    let node = MetaNode {
+        name: me.name.clone(),
+        address: me.address.clone(),
+    };
+    let membership = Membership::new(
+        vec![BTreeSet::from([me.raft_id])],
+        BTreeMap::from([(me.raft_id, node)]),
+    );
+    let meta = SnapshotMeta {
+        last_log_id: Some(last),
+        last_membership: StoredMembership::new(Some(last), membership),
+        snapshot_id: format!("{}-anew", last.index),
+    };
+    let place = dir.path().join("snapshots");
+    let snapshots = SnapshotDir::open(&place)?;
+    // These snapshots are unreadable now. If they become readable later, the node must not revert
+    // to the old cluster's state.
+    snapshots.quarantine_from(next)?;
+    let written = snapshots.write(
+        &SnapshotHeader {
+            meta,
+            now_ns: done_ns,
+        },
+        &state,
+    )?;
+    written.ok_or_else(|| StoreError::io(&place)(std::io::ErrorKind::StorageFull.into()))?;
+    failpoint::hit(Failpoint::RecoverySnapshotWritten);
+    let path = dir.path().join("raft");
+    if has_lost {
+        journal::quarantine(&path)?;
+    }
+    journal::remove(&path)?;
+    let mut log = LogStore::open(&path)?;
+    log.save_vote(&Vote::new(next_term, me.raft_id))
+        .await
+        .map_err(raft)?;
+    failpoint::hit(Failpoint::RecoveryVoted);
+    log.purge(last).await.map_err(raft)?;
+    log.close().await.map_err(raft)?;
+    failpoint::hit(Failpoint::RecoveryPurged);
+    // Derived from the clock, so that the later of two restores from the same backup wins.
+    let by_clock = u64::try_from(restored.done_ns / 1_000_000).unwrap_or(0);
+    let epoch = by_clock.max(epoch.saturating_add(1));
+    dir.finish_recovery(cluster, epoch)?;
+    Ok(epoch)
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{FileId, FileKind, InodeId, Uuid};
+
+    use super::*;
+    use crate::fsm::{Batch, Command, Op, Reply, Settings};
+
+    const YEAR_NS: i64 = 365 * 86_400_000_000_000;
+
+    fn me() -> Member {
+        Member {
+            raft_id: 1,
+            name: "meta-1".into(),
+            address: "host:1".into(),
+        }
+    }
+
+    const CLUSTER: ClusterId = ClusterId([1; 16]);
+
+    fn apply(state: &mut State, now_ns: i64, commands: Vec<Command>) -> Reply {
+        let outcomes = state.apply(&Batch {
+            now_ns,
+            entropy: 0,
+            commands,
+        });
+        outcomes
+            .into_iter()
+            .map(|outcome| outcome.expect("command succeeds"))
+            .next_back()
+            .expect("at least one")
+    }
+
+    /// Writes a backup that was made at `created_ns`, in epoch 7, while cluster time was `now_ns`.
+    fn back_up(path: &Path, created_ns: i64, now_ns: i64) {
+        let mut state = State::default();
+        let init = Command::InitCluster {
+            cluster_id: CLUSTER,
+            settings: Settings::default(),
+        };
+        apply(&mut state, now_ns, vec![init, Command::NoteBackup]);
+        write(path, created_ns, &state);
+    }
+
+    fn write(path: &Path, created_ns: i64, state: &State) {
+        let head = backup::BackupHeader {
+            cluster_id: CLUSTER.to_string(),
+            epoch: 7,
+            created_ns,
+            created_by: "meta-1".into(),
+            version: "1".into(),
+            last_index: 1,
+            last_term: 1,
+            chunk_size: 1,
+            replication: 1,
+            write_quorum: 1,
+            inodes: 1,
+            chunks: 0,
+            nodes: 0,
+            pending: 0,
+        };
+        let file = fs::File::create(path).expect("a new file");
+        backup::write(file, &head, |sink| state.write_snapshot(sink)).expect("backup is written");
+    }
+
+    #[tokio::test]
+    async fn epoch_above_overrides_epoch_from_wrong_clock() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let from = tmp.path().join("backup");
+        let now_ns = unix_now_ns();
+        back_up(&from, now_ns, now_ns);
+        let seen = u64::try_from((now_ns + YEAR_NS) / 1_000_000).expect("positive");
+        let (_, epoch) = restore(&from, &tmp.path().join("a"), &me(), None)
+            .await
+            .expect("restored");
+        assert!((8..seen).contains(&epoch));
+        let (_, epoch) = restore(&from, &tmp.path().join("b"), &me(), Some(seen))
+            .await
+            .expect("restored");
+        assert_eq!(epoch, seen + 1);
+        assert_eq!(
+            rescue(&tmp.path().join("a"), None, Some(seen))
+                .await
+                .expect("rescued"),
+            seen + 1
+        );
+    }
+
+    #[tokio::test]
+    async fn restore_keeps_cluster_time_that_is_ahead_of_wall_clock() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let from = tmp.path().join("backup");
+        let data_dir = tmp.path().join("a");
+        let now_ns = unix_now_ns();
+        back_up(&from, now_ns, now_ns + YEAR_NS);
+        restore(&from, &data_dir, &me(), None)
+            .await
+            .expect("restored");
+        let inspect = inspect(&data_dir).await.expect("it has a snapshot");
+        assert!(inspect.last_ns >= now_ns + YEAR_NS);
+    }
+
+    #[tokio::test]
+    async fn trash_does_not_age_during_downtime() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let from = tmp.path().join("backup");
+        let data_dir = tmp.path().join("a");
+        let removed_ns = unix_now_ns() - YEAR_NS;
+        let mut state = State::default();
+        let init = Command::InitCluster {
+            cluster_id: CLUSTER,
+            settings: Settings::default(),
+        };
+        let keep = Command::SetTrashRetention {
+            retention_ns: YEAR_NS,
+        };
+        let open = Command::OpenSession {
+            client_id: Uuid([9; 16]),
+            description: String::new(),
+        };
+        let Reply::Session { session } = apply(&mut state, removed_ns, vec![init, keep, open])
+        else {
+            panic!("a session was opened");
+        };
+        let parent = InodeId::ROOT;
+        let name = b"f".to_vec();
+        let kind = FileKind::File;
+        let file_id = FileId([1; 16]);
+        let make = Op::Mknod {
+            parent,
+            name: name.clone(),
+            kind,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            file_id,
+        };
+        let changes = (1..).zip([make, Op::Unlink { parent, name }]);
+        let changes = changes.map(|(seq, op)| Command::Mutate {
+            session,
+            seq,
+            acked: 0,
+            op,
+        });
+        apply(
+            &mut state,
+            removed_ns,
+            changes.chain([Command::NoteBackup]).collect(),
+        );
+        write(&from, removed_ns, &state);
+        restore(&from, &data_dir, &me(), None)
+            .await
+            .expect("restored");
+        let (inspect, restored) = replay(&lock_data_dir(&data_dir).expect("a node"))
+            .await
+            .expect("it has a snapshot");
+        assert!(inspect.last_ns > removed_ns + YEAR_NS / 2);
+        assert_eq!(restored.state.trash_by_age().count(), 1);
+        let aged = restored.state.aged(
+            restored.state.trash_by_age(),
+            inspect.last_ns,
+            3_600_000_000_000,
+        );
+        assert_eq!(
+            aged.count(),
+            0,
+            "downtime must not count towards trash retention"
+        );
+    }
+
+    #[tokio::test]
+    async fn restore_rejects_backup_from_the_future() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let from = tmp.path().join("backup");
+        let now_ns = unix_now_ns();
+        back_up(&from, now_ns + YEAR_NS, now_ns);
+        let error = restore(&from, &tmp.path().join("a"), &me(), None)
+            .await
+            .expect_err("the clock is wrong");
+        assert!(error.to_string().ends_with("--epoch-above 7"), "{error}");
+        assert!(!tmp.path().join("a").exists());
+        restore(&from, &tmp.path().join("a"), &me(), Some(7))
+            .await
+            .expect("the clock is right");
+    }
+}

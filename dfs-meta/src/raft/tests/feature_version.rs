@@ -1,0 +1,154 @@
+//! Mixed-release clusters: when the feature version is raised, and what happens to a node that does
+//! not support it.
+
+use std::{fs, time::Duration};
+
+use dfs_common::ErrorCode;
+use tokio::{net::TcpListener, time::timeout};
+
+use super::group::{Group, TIMEOUT, run, start};
+use crate::{
+    fsm::{RULES, State},
+    raft::{Member, RaftSettings, leader_transfer, members, feature_version::raise},
+};
+
+/// Restarts a node as a release that supports the given feature version.
+async fn install(group: &mut Group, at: usize, rules: u32) {
+    group.stop(at).await;
+    group.feature_versions[at] = rules;
+    group.restart(at).await;
+}
+
+/// Makes a node the leader.
+pub(super) async fn lead(group: &Group, at: usize) {
+    timeout(TIMEOUT, async {
+        loop {
+            let leader = group.leader().await;
+            if leader == at {
+                break;
+            }
+            // A node that was just started does not vote yet.
+            drop(
+                leader_transfer::hand_over(
+                    &group.handle(leader).core,
+                    Some(group.settings(at).me.raft_id),
+                )
+                .await,
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await
+    .expect("it leads");
+}
+
+/// Returns the error with which a node stops or fails to start.
+async fn fatal_error(settings: RaftSettings) -> String {
+    match start(settings).await {
+        Err(error) => error.to_string(),
+        Ok(node) => {
+            let why = timeout(TIMEOUT, node.failed()).await.expect("notices");
+            node.stop().await;
+            why
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
+    let mut group = Group::start(3).await;
+    let session = group.open_session().await;
+    for at in [0, 1] {
+        install(&mut group, at, RULES).await;
+    }
+    lead(&group, 0).await;
+    let core = group.handle(0).core.clone();
+    assert_eq!(raise(&core).await, Ok(1), "one member has the old release");
+    group.stop(2).await;
+    assert_eq!(
+        raise(&core).await,
+        Ok(1),
+        "it may come back with any release"
+    );
+    drop(core);
+    group.feature_versions[2] = RULES;
+    group.restart(2).await;
+    timeout(TIMEOUT, async {
+        // The leader may be replaced in between, and then the next one does it.
+        while raise(&group.handle(group.leader().await).core).await != Ok(RULES) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await
+    .expect("all members support the version");
+
+    // Downgrade, with and without data.
+    lead(&group, 0).await;
+    let old = RaftSettings {
+        feature_version_max: 1,
+        ..group.settings(1)
+    };
+    let text =
+        "feature version 2, but this dfs-meta supports only up to 1. Nothing was changed: \
+         install the release";
+    group.stop(1).await;
+    let why = fatal_error(old.clone()).await;
+    assert!(why.contains(text), "{why}");
+    group.restart(1).await;
+    let applied = group.handle(group.leader().await).status().applied_index;
+    group.applied(1, applied).await;
+    assert!(
+        group
+            .handle(1)
+            .read_local(|state| state.rules() == RULES && state.session(session).is_some())
+    );
+    group.stop(1).await;
+    fs::remove_dir_all(group.path(1)).expect("it was there");
+    let why = fatal_error(old).await;
+    assert!(why.contains(text), "{why}");
+
+    // A new member with the old release.
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let me = Member {
+        raft_id: 9,
+        name: "meta-9".into(),
+        address,
+    };
+    let join = vec![group.settings(0).me.address];
+    let data_dir = group.path(0).with_extension("new");
+    let new = run(
+        RaftSettings {
+            me: me.clone(),
+            join,
+            data_dir,
+            feature_version_max: 1,
+            ..group.settings(0)
+        },
+        listener,
+    )
+    .await;
+    let (steps, _) = tokio::sync::mpsc::channel(1);
+    let refused = timeout(TIMEOUT, async {
+        loop {
+            let leader = group.leader().await;
+            let error = members::add(&group.handle(leader).core, me.clone(), None, &steps)
+                .await
+                .expect_err("refused");
+            // One of three nodes is stopped, so one slow response causes a transient error.
+            if !error.code.is_retryable() {
+                return (leader, error);
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    let (leader, error) = refused.await.expect("answers");
+    assert!(
+        error.code == ErrorCode::Incompatible
+            && error.message.contains("meta-9 supports only up to 1"),
+        "{error}"
+    );
+    assert_eq!(group.handle(leader).read_local(State::rules), RULES);
+    new.stop().await;
+    group.end().await;
+}

@@ -1,0 +1,164 @@
+//! Server-side RPC counts and latencies.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+use http_body::{Frame, SizeHint};
+use tonic::{Code, body::Body};
+use tower::{Layer, Service};
+
+use super::{Counter, Family, LatencyFamily, Registry, latency_family};
+
+/// A layer for [`tonic::transport::Server::layer`] that counts RPCs by method and status and
+/// measures their latency. Clones share the counters.
+#[derive(Clone, Debug)]
+pub struct RpcMetricsLayer {
+    requests: Family<[(&'static str, String); 2], Counter>,
+    durations: LatencyFamily<[(&'static str, String); 1]>,
+}
+
+impl RpcMetricsLayer {
+    /// Creates the metrics and registers them in `registry`.
+    pub fn new(registry: &mut Registry) -> Self {
+        let metrics = Self {
+            requests: Family::default(),
+            durations: latency_family(),
+        };
+        registry.register(
+            "dfs_rpc_requests",
+            "RPCs served, by method and gRPC code",
+            metrics.requests.clone(),
+        );
+        let help = "Time from the request to the end of the response, by method";
+        registry.register("dfs_rpc_duration_seconds", help, metrics.durations.clone());
+        metrics
+    }
+}
+
+impl<S> Layer<S> for RpcMetricsLayer {
+    type Service = RpcMetricsService<S>;
+
+    fn layer(&self, inner: S) -> RpcMetricsService<S> {
+        RpcMetricsService {
+            inner,
+            metrics: self.clone(),
+        }
+    }
+}
+
+/// The service created by [`RpcMetricsLayer`].
+#[derive(Clone, Debug)]
+pub struct RpcMetricsService<S> {
+    inner: S,
+    metrics: RpcMetricsLayer,
+}
+
+impl<S> Service<Request<Body>> for RpcMetricsService<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<MeasuredBody>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<MeasuredBody>, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let path = request.uri().path();
+        let method = path.strip_prefix("/dfs.v1.").unwrap_or(path).to_owned();
+        let mut call = InflightRpc {
+            metrics: self.metrics.clone(),
+            method,
+            started: Instant::now(),
+            code: Code::Cancelled,
+        };
+        let pending = self.inner.call(request);
+        Box::pin(async move {
+            let response = pending.await?;
+            call.read_code(response.headers());
+            Ok(response.map(|body| MeasuredBody { body, call }))
+        })
+    }
+}
+
+/// An RPC in progress. It is recorded on drop, because the client may cancel it at any time.
+struct InflightRpc {
+    metrics: RpcMetricsLayer,
+    method: String,
+    started: Instant,
+    code: Code,
+}
+
+impl InflightRpc {
+    /// The status is in the headers of an error-only response, and in the trailers otherwise.
+    fn read_code(&mut self, headers: &HeaderMap) {
+        if let Some(code) = headers.get("grpc-status") {
+            self.code = Code::from_bytes(code.as_bytes());
+        }
+    }
+}
+
+impl Drop for InflightRpc {
+    fn drop(&mut self) {
+        // Unknown method names must not create new time series.
+        let method = if self.code == Code::Unimplemented {
+            "other".to_owned()
+        } else {
+            std::mem::take(&mut self.method)
+        };
+        let labels = [("method", method)];
+        self.metrics
+            .durations
+            .get_or_create(&labels)
+            .observe(self.started.elapsed().as_secs_f64());
+        let [method] = labels;
+        self.metrics
+            .requests
+            .get_or_create(&[method, ("code", format!("{:?}", self.code))])
+            .inc();
+    }
+}
+
+/// A response body that records its RPC when it ends.
+pub struct MeasuredBody {
+    body: Body,
+    call: InflightRpc,
+}
+
+impl http_body::Body for MeasuredBody {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        match &frame {
+            Some(Ok(frame)) => {
+                if let Some(trailers) = frame.trailers_ref() {
+                    self.call.read_code(trailers);
+                }
+            }
+            Some(Err(error)) => self.call.code = error.code(),
+            None => {}
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,73 @@
+//! Hooks through which the simulation replaces connections, listeners and the blocking thread pool.
+//!
+//! The deterministic simulation runs many nodes on one thread, and installs its [`SimHooks`] before
+//! it starts the first node. Clocks, random numbers and files need no hooks, because the simulation
+//! intercepts them below the standard library.
+
+use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::OnceLock, time::Duration};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::JoinHandle,
+};
+
+/// One end of a simulated connection.
+pub trait SimConnection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> SimConnection for T {}
+
+/// Incoming connections of a simulated listener.
+pub type SimIncoming = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Box<dyn SimConnection>>> + Send>>;
+
+/// A simulated connection attempt.
+pub type SimConnecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn SimConnection>>> + Send>>;
+
+/// The network and disk of a simulation.
+pub trait SimHooks: Send + Sync {
+    /// Connects to `address` (`host:port`).
+    fn connect(&self, address: &str) -> SimConnecting;
+
+    /// Listens on `address`.
+    ///
+    /// # Errors
+    /// Fails if the address is in use.
+    fn listen(&self, address: SocketAddr) -> io::Result<SimIncoming>;
+
+    /// The simulated latency of the next blocking operation.
+    fn disk_delay(&self) -> Duration;
+}
+
+static HOOKS: OnceLock<&'static dyn SimHooks> = OnceLock::new();
+
+/// Permanently installs `hooks` for every node in this process.
+///
+/// # Panics
+/// Panics if hooks are already installed.
+pub fn install(hooks: &'static dyn SimHooks) {
+    assert!(
+        HOOKS.set(hooks).is_ok(),
+        "simulation hooks are already installed"
+    );
+}
+
+/// Returns the installed hooks if this process is a simulation.
+#[must_use]
+pub fn installed() -> Option<&'static dyn SimHooks> {
+    HOOKS.get().copied()
+}
+
+/// Runs `work` on the blocking thread pool. It runs to completion even if the handle is dropped.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    match installed() {
+        None => tokio::task::spawn_blocking(work),
+        Some(hooks) => {
+            let delay = hooks.disk_delay();
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                work()
+            })
+        }
+    }
+}

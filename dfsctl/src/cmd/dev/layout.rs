@@ -1,0 +1,288 @@
+//! The directory of a local cluster: its paths, its lock, and its environment file for shells.
+
+use std::{
+    ffi::OsString,
+    fs, io,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use dfs_common::atomic_file::{self, DirLock};
+
+use super::{
+    spec::{ProcessName, ClusterSpec},
+    process::{find_program, shell_quote},
+};
+use crate::{error::CliError, output::Output};
+
+/// How long to wait for another dfsctl; longer than any start or stop takes.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A command line to execute.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct CommandLine {
+    pub(super) executable: PathBuf,
+    /// The arguments, excluding the program name.
+    pub(super) arguments: Vec<OsString>,
+}
+
+/// Paths of the dfs programs.
+#[derive(Clone, Debug)]
+pub(super) struct Executables {
+    meta: PathBuf,
+    storage: PathBuf,
+    mount: Option<PathBuf>,
+}
+
+impl Executables {
+    /// Looks next to dfsctl first, then in `PATH`.
+    pub(super) fn find(mount_needed: bool) -> Result<Self, CliError> {
+        let find = |names: &[&str]| {
+            find_program(names).ok_or_else(|| {
+                CliError::not_found(format!("cannot find the program {}", names[0]))
+                    .hint("put it in the directory of dfsctl or in PATH; `cargo build --release \
+                     --bins` builds all programs")
+            })
+        };
+        // Cargo cannot build a program with a dot in its name, which mount(8) requires.
+        let mount = find(&["mount.dfs", "mount-dfs"]);
+        Ok(Self {
+            meta: find(&["dfs-meta"])?,
+            storage: find(&["dfs-storage"])?,
+            mount: if mount_needed {
+                Some(mount?)
+            } else {
+                mount.ok()
+            },
+        })
+    }
+
+    /// The executable of a process. Fails for the mount if `mount.dfs` was not found.
+    pub(super) fn executable(&self, name: ProcessName) -> Result<PathBuf, CliError> {
+        match name {
+            ProcessName::Meta(_) => Ok(self.meta.clone()),
+            ProcessName::Storage(_) => Ok(self.storage.clone()),
+            ProcessName::Mount => self
+                .mount
+                .clone()
+                .ok_or_else(|| CliError::not_found("cannot find the program mount.dfs")),
+        }
+    }
+}
+
+/// The directory of a local cluster.
+#[derive(Debug)]
+pub(super) struct ClusterDir {
+    /// Absolute, without symbolic links, UTF-8.
+    dir: PathBuf,
+}
+
+impl ClusterDir {
+    /// Opens the directory and creates it if it is missing.
+    pub(super) fn create(dir: &Path) -> Result<Self, CliError> {
+        let shown = dir.display();
+        atomic_file::create_dir_all(dir)
+            .map_err(|error| CliError::io(format!("cannot create {shown}"), &error))?;
+        let home = Self::open(dir)?;
+        for sub in ["data", "log", "run"] {
+            let path = home.dir.join(sub);
+            let made = atomic_file::create_dir_all(&path);
+            made.map_err(|error| CliError::io(format!("cannot create {}", path.display()), &error))?;
+        }
+        Ok(home)
+    }
+
+    /// Opens the directory, which must exist.
+    pub(super) fn open(dir: &Path) -> Result<Self, CliError> {
+        let dir = match fs::canonicalize(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(no_cluster(dir)),
+            other => other
+                .map_err(|error| CliError::io(format!("cannot use {}", dir.display()), &error))?,
+        };
+        if dir.to_str().is_none() {
+            return Err(CliError::usage(format!(
+                "{}: the path of --dir must be UTF-8",
+                dir.display()
+            )));
+        }
+        Ok(Self { dir })
+    }
+
+    /// Opens the directory of an existing cluster and loads its plan.
+    pub(super) fn open_existing(dir: &Path) -> Result<(Self, ClusterSpec), CliError> {
+        let home = Self::open(dir)?;
+        let plan = ClusterSpec::load(&home.spec_file())?.ok_or_else(|| no_cluster(&home.dir))?;
+        Ok((home, plan))
+    }
+
+    /// Excludes other dfsctl processes as long as the returned value lives.
+    pub(super) fn lock(&self, out: Output) -> Result<DirLock, CliError> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let mut notified = false;
+        loop {
+            let lock = atomic_file::lock_dir(&self.dir);
+            let lock = lock.map_err(|error| {
+                CliError::io(format!("cannot lock {}", self.dir.display()), &error)
+            })?;
+            if let Some(lock) = lock {
+                return Ok(lock);
+            }
+            if Instant::now() >= deadline {
+                return Err(CliError::local(format!(
+                    "cannot lock {}: another dfsctl is using it",
+                    self.dir.display()
+                )));
+            }
+            if !std::mem::replace(&mut notified, true) {
+                out.note("waiting for another dfsctl to release the cluster ...");
+            }
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Path of the cluster specification.
+    pub(super) fn spec_file(&self) -> PathBuf {
+        self.dir.join("cluster.json")
+    }
+
+    /// Environment variables, to be sourced by a shell.
+    pub(super) fn env_file(&self) -> PathBuf {
+        self.dir.join("env")
+    }
+
+    /// Data directory of a process.
+    pub(super) fn data(&self, name: ProcessName) -> PathBuf {
+        self.dir.join("data").join(name.to_string())
+    }
+
+    /// Log of a process, with its standard output and error.
+    pub(super) fn log(&self, name: ProcessName) -> PathBuf {
+        self.dir.join("log").join(format!("{name}.log"))
+    }
+
+    pub(super) fn pid_file(&self, name: ProcessName) -> PathBuf {
+        self.dir.join("run").join(format!("{name}.pid"))
+    }
+
+    /// Writes the environment that a shell needs to use the cluster.
+    pub(super) fn write_env(&self, plan: &ClusterSpec) -> Result<(), CliError> {
+        let programs = std::env::current_exe()
+            .ok()
+            .and_then(|exe| exe.parent().map(Path::to_owned));
+        let path = self.env_file();
+        let written = atomic_file::write_file(&path, &env_text(plan, programs.as_deref()));
+        written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
+    }
+
+    /// Removes the data of a cluster that never served, so that a new one can be created.
+    pub(super) fn clear_data(&self) -> Result<(), CliError> {
+        let data = self.dir.join("data");
+        let cleared = fs::remove_dir_all(&data).and_then(|()| fs::create_dir(&data));
+        cleared.map_err(|error| CliError::io(format!("cannot clear {}", data.display()), &error))
+    }
+
+    /// Whether any process has a data directory.
+    pub(super) fn has_data(&self) -> bool {
+        fs::read_dir(self.dir.join("data")).is_ok_and(|mut entries| entries.next().is_some())
+    }
+}
+
+fn no_cluster(dir: &Path) -> CliError {
+    CliError::not_found(format!("there is no cluster in {}", dir.display()))
+        .hint("run `dfsctl dev up` to create one, or select another directory with --dir")
+}
+
+/// Content of the environment file, in POSIX shell syntax. Sourcing it twice does not extend `PATH` twice.
+fn env_text(plan: &ClusterSpec, programs: Option<&Path>) -> Vec<u8> {
+    let quoted = |word: &str| shell_quote(word.as_ref());
+    let mut text =
+        OsString::from("# Written by dfsctl dev up. Use: . ./env\nexport DFS_META_ADDRS=");
+    text.push(quoted(&plan.meta_addresses().join(",")));
+    match &plan.mount {
+        Some(mount) => {
+            text.push("\nexport DFS_MOUNT=");
+            text.push(quoted(mount));
+        }
+        None => text.push("\nunset DFS_MOUNT"),
+    }
+    if let Some(programs) = programs {
+        let directory = shell_quote(programs.as_os_str());
+        text.push("\ncase \":$PATH:\" in *:");
+        text.push(&directory);
+        text.push(":*) ;; *) export PATH=");
+        text.push(&directory);
+        text.push(":\"$PATH\" ;; esac");
+    }
+    text.push("\n");
+    text.into_encoded_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::cmd::dev::spec::tests::plan;
+
+    /// Sources the file in a real shell and returns the output of `script`.
+    fn sourced(plan: &ClusterSpec, programs: &Path, script: &str) -> String {
+        let dir = tempfile::tempdir().expect("tmp");
+        let file = dir.path().join("env");
+        fs::write(&file, env_text(plan, Some(programs))).expect("write");
+        let output = Command::new("/bin/sh")
+            .args(["-c", &format!(". \"$1\"; . \"$1\"; {script}"), "sh"])
+            .arg(&file)
+            .env("DFS_MOUNT", "/old")
+            .env("PATH", "/bin:/usr/bin")
+            .output()
+            .expect("runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    }
+
+    #[test]
+    fn env_file_sets_addresses_mount_and_path_once() {
+        let mut plan = plan();
+        plan.mount = Some("/mnt/it's here".into());
+        let programs = Path::new("/opt/my dfs");
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$DFS_META_ADDRS\""),
+            "127.0.0.1:11001,127.0.0.1:11002"
+        );
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$DFS_MOUNT\""),
+            "/mnt/it's here"
+        );
+        assert_eq!(
+            sourced(&plan, programs, "printf %s \"$PATH\""),
+            "/opt/my dfs:/bin:/usr/bin"
+        );
+    }
+
+    #[test]
+    fn env_file_unsets_stale_mount() {
+        assert_eq!(
+            sourced(&plan(), Path::new("/x"), "printf %s \"${DFS_MOUNT-unset}\""),
+            "unset"
+        );
+    }
+
+    #[test]
+    fn a_missing_cluster_is_not_found() {
+        let dir = tempfile::tempdir().expect("tmp");
+        assert_eq!(
+            ClusterDir::open_existing(dir.path()).expect_err("empty").exit,
+            crate::exit::ExitStatus::NotFound
+        );
+        let missing = dir.path().join("no");
+        assert_eq!(
+            ClusterDir::open_existing(&missing).expect_err("missing").exit,
+            crate::exit::ExitStatus::NotFound
+        );
+    }
+}

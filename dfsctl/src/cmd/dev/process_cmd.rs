@@ -1,0 +1,187 @@
+//! `dev start`, `stop`, `kill`, `pause` and `resume`: control one process of a local cluster.
+
+use std::{fs, time::Duration};
+
+use dfs_common::atomic_file::DirLock;
+
+use super::{
+    ProcessArgs,
+    down::{stop_all, kill as kill_running, send},
+    layout::{ClusterDir, Executables},
+    launch::{Launcher, check_ports},
+    spec::{ProcessName, ClusterSpec},
+    probe::Probe,
+    process::{RunningProcess, Signal},
+    status::ProcessStatus,
+};
+use crate::{context::Context, error::CliError};
+
+/// How long a started process may take to become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The selected process. Holds the lock of its cluster.
+struct LockedProcess {
+    home: ClusterDir,
+    plan: ClusterSpec,
+    name: ProcessName,
+    _lock: DirLock,
+}
+
+impl LockedProcess {
+    fn new(context: &Context, one: &ProcessArgs) -> Result<Self, CliError> {
+        let home = ClusterDir::open(&one.cluster.dir)?;
+        let lock = home.lock(context.out)?;
+        let (home, plan) = ClusterDir::open_existing(home.dir())?;
+        if !plan.has(one.name) {
+            let names: Vec<_> = plan.names().iter().map(ToString::to_string).collect();
+            let failure = CliError::not_found(format!("the cluster has no process {}", one.name));
+            return Err(match one.name {
+                ProcessName::Mount => failure.hint("run `dfsctl dev up --mount PATH` to add a mount"),
+                _ => failure.hint(format!("its processes are {}", names.join(", "))),
+            });
+        }
+        Ok(Self {
+            home,
+            plan,
+            name: one.name,
+            _lock: lock,
+        })
+    }
+
+    fn running(&self) -> Option<RunningProcess> {
+        self.plan
+            .matcher(self.name, &self.home)
+            .find(&self.home.pid_file(self.name))
+    }
+
+    fn all_running(&self) -> Vec<RunningProcess> {
+        self.plan
+            .matcher(self.name, &self.home)
+            .find_all(&self.home.pid_file(self.name))
+    }
+
+    fn require_running(&self) -> Result<RunningProcess, CliError> {
+        let hint = format!(
+            "run `dfsctl dev start {} --dir {}` to start it",
+            self.name,
+            self.home.dir().display()
+        );
+        self.running()
+            .ok_or_else(|| CliError::local(format!("{} is not running", self.name)).hint(hint))
+    }
+}
+
+impl LockedProcess {
+    /// Prints the result: `text`, or the process as in `dev status --json`.
+    fn report(&self, context: &Context, text: String) -> Result<(), CliError> {
+        if context.out.json {
+            return context
+                .out
+                .print_json(&ProcessStatus::new(&self.home, &self.plan, self.name));
+        }
+        if context.out.quiet {
+            Ok(())
+        } else {
+            context.out.line(text)
+        }
+    }
+}
+
+pub(super) fn start(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
+    let mut target = LockedProcess::new(context, one)?;
+    let name = target.name;
+    if let Some(running) = target.running().filter(|running| !running.paused) {
+        return target.report(
+            context,
+            format!("{name} is already running (pid {})", running.pid),
+        );
+    }
+    let reserved = check_ports(&mut target.plan, &target.home, &[name], context.out)?;
+    target.plan.served = true;
+    target.plan.save(&target.home.spec_file())?;
+    let programs = Executables::find(name == ProcessName::Mount)?;
+    let mut launch = Launcher::new(context, &target.home, programs, START_TIMEOUT);
+    let started = start_and_wait(context, &mut launch, &target.plan, &target.home, name);
+    drop(reserved);
+    if let Err(failure) = started {
+        if launch.has_started(name) {
+            launch.roll_back();
+        }
+        return Err(failure);
+    }
+    let pid = target
+        .running()
+        .map(|running| running.pid.to_string())
+        .unwrap_or_default();
+    target.report(context, format!("{name} is running (pid {pid})"))
+}
+
+fn start_and_wait(
+    context: &Context,
+    launch: &mut Launcher<'_>,
+    plan: &ClusterSpec,
+    home: &ClusterDir,
+    name: ProcessName,
+) -> Result<(), CliError> {
+    launch.ensure(plan, name)?;
+    let probe = Probe::new(context, plan)?;
+    match name {
+        ProcessName::Meta(_) => {
+            let up = plan
+                .metas()
+                .iter()
+                .filter(|n| plan.matcher(**n, home).find(&home.pid_file(**n)).is_some())
+                .count();
+            if up * 2 > plan.meta_ports.len() {
+                launch.wait_for_leader(plan, &probe, &[name])
+            } else {
+                context.out.note(
+                    "there is no leader yet, because a majority of the metadata nodes is not \
+                     running",
+                );
+                launch.wait_for_meta_node(plan, &probe, name)
+            }
+        }
+        ProcessName::Storage(_) => launch.wait_for_storage_nodes(plan, &probe, &[name], false),
+        ProcessName::Mount => launch.wait_for_mount(plan),
+    }
+}
+
+pub(super) fn stop(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, one)?;
+    match stop_all(&target.home, &target.plan, &[target.name], context.out)? {
+        0 => target.report(context, format!("{} was not running", target.name)),
+        _ => target.report(context, format!("{} has stopped", target.name)),
+    }
+}
+
+pub(super) fn kill(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, one)?;
+    target.require_running()?;
+    // For a mount, the supervisor is killed first, so that it cannot restart the serving process.
+    for running in target.all_running() {
+        kill_running(target.name, &running)?;
+    }
+    drop(fs::remove_file(target.home.pid_file(target.name)));
+    target.report(context, format!("{} was killed", target.name))
+}
+
+pub(super) fn pause(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, one)?;
+    target.require_running()?;
+    target
+        .all_running()
+        .iter()
+        .try_for_each(|running| send(target.name, running, Signal::Pause))?;
+    target.report(context, format!("{} is paused", target.name))
+}
+
+pub(super) fn resume(context: &Context, one: &ProcessArgs) -> Result<(), CliError> {
+    let target = LockedProcess::new(context, one)?;
+    target.require_running()?;
+    target
+        .all_running()
+        .iter()
+        .try_for_each(|running| send(target.name, running, Signal::Resume))?;
+    target.report(context, format!("{} is running again", target.name))
+}

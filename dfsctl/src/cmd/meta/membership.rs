@@ -1,0 +1,110 @@
+//! Membership changes and leader transfer.
+
+use std::{cell::RefCell, time::Duration};
+
+use dfs_proto::v1::MembershipProgress;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use serde_json::json;
+
+use crate::{context::Context, error::CliError};
+
+pub(super) fn add(
+    context: &Context,
+    name: &str,
+    address: &str,
+    replaces: Option<&String>,
+) -> Result<(), CliError> {
+    let out = context.out;
+    let bar = bar(context);
+    let last = RefCell::new(String::new());
+    let step = |change: &MembershipProgress| {
+        bar.set_message(change.step.clone());
+        bar.set_length(change.target_index.max(1));
+        bar.set_position(change.matched_index);
+        if last.replace(change.step.clone()) == change.step {
+            return;
+        }
+        if out.json {
+            let line = json!({ "step": change.step, "current_index": change.matched_index, "target_index": change.target_index });
+            // A failure to print progress must not abort the change.
+            drop(out.print_json(&line));
+        } else if !out.shows_progress() {
+            out.note(&change.step);
+        }
+    };
+    let replaced = replaces.map(String::as_str);
+    let done =
+        context.with_client(async |dfs| Ok(dfs.add_meta_node(name, address, replaced, step).await?));
+    bar.finish_and_clear();
+    done.map_err(|failure| match failure.hint {
+        Some(_) => {
+            failure.hint("`dfsctl meta status` shows the progress; run the same command again to resume")
+        }
+        None => failure,
+    })?;
+    if out.json {
+        return out.print_json(&json!({ "added": name, "address": address, "replaced": replaced }));
+    }
+    match replaced {
+        Some(old) => out.line(format!(
+            "{name} at {address} is now a metadata node and has replaced {old}"
+        ))?,
+        None => out.line(format!("{name} at {address} is now a metadata node"))?,
+    }
+    out.note(
+        "running clients and storage nodes discover it within 20 seconds; also add its \
+         address to fstab, storage.toml and the meta.toml of the other nodes",
+    );
+    out.note(
+        "if one metadata node formed the cluster alone, replace `peers` with `join` in its \
+         meta.toml",
+    );
+    Ok(())
+}
+
+pub(super) fn remove(context: &Context, name: &str) -> Result<(), CliError> {
+    let voters = context.with_client(async |dfs| Ok(dfs.remove_meta_node(name).await?))?;
+    if context.out.json {
+        return context
+            .out
+            .print_json(&json!({ "removed": name, "voters": voters }));
+    }
+    context.out.line(format!(
+        "{name} is no longer a metadata node; remaining: {}",
+        voters.join(", ")
+    ))?;
+    if voters.len().is_multiple_of(2) {
+        context.out.warn(format!(
+            "{} metadata nodes tolerate no more failures than {}",
+            voters.len(),
+            voters.len() - 1
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn transfer_leader(context: &Context, to: Option<&str>) -> Result<(), CliError> {
+    let (leader, pause) = context.with_client(async |dfs| Ok(dfs.transfer_leader(to).await?))?;
+    if context.out.json {
+        let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
+        return context
+            .out
+            .print_json(&json!({ "leader": leader, "pause_us": pause_us }));
+    }
+    context.out.line(format!(
+        "{leader} is now the leader, after a pause of {:.1} ms",
+        pause.as_secs_f64() * 1000.0
+    ))
+}
+
+fn bar(context: &Context) -> ProgressBar {
+    if !context.out.shows_progress() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} {eta}")
+        .expect("the template is valid");
+    let bar =
+        ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr()).with_style(style);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}

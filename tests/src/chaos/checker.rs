@@ -1,0 +1,158 @@
+//! Evaluates the journals of a round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    ChaosReport,
+    journal::{self, JournalRecord, TreeState},
+};
+use crate::{
+    history::{self, Outcome, Call, Object, Operation, Verdict},
+    logs::ExpectedLogs,
+};
+
+/// ERROR lines that the faults are expected to cause.
+pub(super) fn expected_logs() -> ExpectedLogs {
+    let lines = [
+        "corrupt",
+        "checksum",
+        "damaged",
+        "No space left",
+        "the disk is full",
+        "Input/output error",
+        "the process that served the mount died",
+        // A mount that starts during a fault may not reach the cluster. It is started again.
+        "cannot reach the cluster",
+    ];
+    ExpectedLogs {
+        warnings: true,
+        lines: lines.map(str::to_owned).to_vec(),
+    }
+}
+
+/// Evaluates the journals of a round.
+pub(super) fn check_journals(journals: &[(String, Vec<JournalRecord>)]) -> ChaosReport {
+    let mut report = ChaosReport::default();
+    let mut operations = Vec::new();
+    for (name, lines) in journals {
+        count(lines, &mut report);
+        let violations = lines.iter().filter_map(|line| match line {
+            JournalRecord::Violation(text) => Some(format!("{name}: {text}")),
+            _ => None,
+        });
+        report.findings.extend(violations);
+        operations.extend(journal::operations(name, lines));
+    }
+    let unknown = operations
+        .iter()
+        .filter(|operation| operation.outcome == Outcome::Unknown)
+        .count();
+    report.operations = (operations.len(), unknown);
+    let done = |operation: &&Operation| {
+        operation.outcome == Outcome::Done
+            && matches!(
+                operation.call,
+                Call::Put { .. } | Call::Link { .. } | Call::Write { .. }
+            )
+    };
+    report.acknowledged.1 = operations.iter().filter(done).count();
+    linearizable(operations, &mut report);
+    report
+}
+
+fn count(lines: &[JournalRecord], report: &mut ChaosReport) {
+    let mut whole = BTreeSet::new();
+    for line in lines {
+        match line {
+            JournalRecord::Step { what, succeeded } => {
+                let sum = report.steps.entry(what.clone()).or_default();
+                if *succeeded { sum.0 += 1 } else { sum.1 += 1 }
+            }
+            JournalRecord::Tree {
+                number,
+                manifest,
+                state: TreeState::Complete(_),
+            } if whole.insert(*number) => {
+                let sums = std::fs::read_to_string(manifest).unwrap_or_default();
+                report.acknowledged.0 += sums.lines().count();
+            }
+            _ => {}
+        }
+    }
+}
+
+fn linearizable(operations: Vec<Operation>, report: &mut ChaosReport) {
+    let mut objects: BTreeMap<Object, Vec<Operation>> = BTreeMap::new();
+    for operation in operations {
+        objects.entry(operation.object).or_default().push(operation);
+    }
+    report.histories.0 = objects.len();
+    for (object, operations) in objects {
+        match history::decide(operations) {
+            Verdict::Linearizable => {}
+            Verdict::Violated(why) => report
+                .findings
+                .push(format!("{object:?} is not linearizable: {why}")),
+            Verdict::TooLong => report.histories.1 += 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn called(call: Call, at: u64) -> JournalRecord {
+        JournalRecord::Called {
+            object: Object::Directory(1),
+            call,
+            at,
+        }
+    }
+
+    fn returned(answer: Outcome, at: u64) -> JournalRecord {
+        JournalRecord::Returned { answer, at }
+    }
+
+    #[test]
+    fn a_lost_file_a_stale_read_and_a_violation_are_findings() {
+        let put = |ino, at| {
+            [
+                called(Call::Put { name: 0, ino }, at),
+                returned(Outcome::Done, at + 1),
+            ]
+        };
+        let look = |answer, at| {
+            [
+                called(Call::Lookup { name: 0 }, at),
+                returned(answer, at + 1),
+            ]
+        };
+        let judged = |lines: Vec<JournalRecord>| check_journals(&[("w".to_owned(), lines)]).findings.len();
+        assert_eq!(judged([put(7, 0), look(Outcome::Found(7), 2)].concat()), 0);
+        assert_eq!(
+            judged([put(7, 0), look(Outcome::Missing, 2)].concat()),
+            1,
+            "lost"
+        );
+        let stale = [
+            put(7, 0),
+            put(8, 2),
+            look(Outcome::Found(8), 4),
+            look(Outcome::Found(7), 6),
+        ];
+        assert_eq!(judged(stale.concat()), 1, "stale");
+        assert_eq!(judged(vec![JournalRecord::Violation("torn".into())]), 1);
+        let unknown = [
+            called(Call::Put { name: 0, ino: 9 }, 0),
+            returned(Outcome::Unknown, 5),
+        ];
+        let late = [
+            unknown.to_vec(),
+            put(8, 6).to_vec(),
+            look(Outcome::Found(9), 8).to_vec(),
+        ]
+        .concat();
+        assert_eq!(judged(late), 0, "an operation with an unknown outcome may take effect late");
+    }
+}

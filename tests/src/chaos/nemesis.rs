@@ -1,0 +1,493 @@
+//! Executes the schedule of a round: injects the faults, ends them in time, and supervises all processes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::{
+    ChaosReport, SMALL_DISKS, SUPERVISED, damage,
+    schedule::{self, Fault, ClusterShape, ScheduledFault},
+    workers::Workers,
+};
+use crate::{
+    Cluster, Mount, logs, mount,
+    network::{self, Direction},
+    process::{self, Process},
+    wait,
+};
+
+/// Pause between two steps.
+const TICK: Duration = Duration::from_millis(50);
+/// Delay before a process that exited on its own is started again.
+const RESTART: Duration = Duration::from_millis(700);
+/// After a full disk has space again, its process may still exit because of it for this long.
+const EXIT_GRACE: Duration = Duration::from_secs(5);
+/// Longest time until a process is gone after `kill -9`.
+const KILLED_MAX: Duration = Duration::from_secs(20);
+
+/// Sends a signal to a process that may have ended in the meantime.
+fn send_if_there(pid: u32, signal: i32) -> Result<()> {
+    match process::send(pid, signal) {
+        Err(_) if !Path::new(&format!("/proc/{pid}")).exists() => Ok(()),
+        outcome => outcome,
+    }
+}
+
+/// The action that ends a fault.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Recovery {
+    Start(String),
+    Continue(String),
+    Heal(u64),
+    Free(String),
+}
+
+/// The cluster, its mounts, and the faults currently in effect.
+pub(super) struct Nemesis {
+    // Declared before the cluster, so that the mounts are dropped before their servers.
+    mounts: Vec<Mount>,
+    pub(super) cluster: Cluster,
+    pub(super) report: ChaosReport,
+    pub(super) workers: Workers,
+    shape: ClusterShape,
+    recoveries: Vec<(Instant, Recovery)>,
+    cuts: BTreeMap<u64, Vec<(String, String)>>,
+    stopped: BTreeSet<String>,
+    /// Until when each of these processes may exit on its own.
+    may_exit_until: BTreeMap<String, Instant>,
+    /// Metadata nodes whose log was corrupted, and which may therefore fail to start.
+    damaged: BTreeSet<String>,
+    /// Mounts that have worked since their last start.
+    mounted: BTreeSet<String>,
+    begun: Instant,
+    verbose: bool,
+}
+
+impl Nemesis {
+    pub(super) fn new(cluster: Cluster, mounts: Vec<Mount>, verbose: bool) -> Result<Self> {
+        let names = |kind: &str, count: usize| (1..=count).map(|i| format!("{kind}-{i}")).collect();
+        let small_disks = SMALL_DISKS
+            .iter()
+            .map(|(name, _)| (*name).to_owned())
+            .collect();
+        let shape = ClusterShape {
+            metas: names("meta", 3),
+            storages: names("storage", 4),
+            mounts: names("mnt", mounts.len()),
+            supervised: vec![SUPERVISED.to_owned()],
+            small_disks,
+        };
+        let paths = mounts.iter().map(|mount| mount.path().to_owned()).collect();
+        let workers = Workers::new(cluster.scratch()?, paths);
+        Ok(Self {
+            mounts,
+            cluster,
+            report: ChaosReport::default(),
+            workers,
+            shape,
+            recoveries: Vec::new(),
+            cuts: BTreeMap::new(),
+            stopped: BTreeSet::new(),
+            may_exit_until: BTreeMap::new(),
+            damaged: BTreeSet::new(),
+            mounted: BTreeSet::new(),
+            begun: Instant::now(),
+            verbose,
+        })
+    }
+
+    pub(super) fn log(&self, text: &str) {
+        if self.verbose {
+            println!("{:>8.2} {text}", self.begun.elapsed().as_secs_f64());
+        }
+    }
+
+    pub(super) fn finding(&mut self, text: String) {
+        println!(
+            "{:>8.2} FINDING: {text}",
+            self.begun.elapsed().as_secs_f64()
+        );
+        self.report.findings.push(text);
+    }
+
+    fn remark(&mut self, text: &str) {
+        self.log(text);
+        *self.report.remarks.entry(text.to_owned()).or_default() += 1;
+    }
+
+    /// Runs one round: work under faults, then recovery and evaluation.
+    pub(super) fn round(
+        &mut self,
+        seed: u64,
+        length: Duration,
+        script: Option<&[ScheduledFault]>,
+    ) -> Result<()> {
+        println!("round of seed {seed}");
+        self.workers.start(seed)?;
+        let mut begun = Instant::now();
+        for strike in script.map_or_else(
+            || schedule::plan(seed, &self.shape, length),
+            <[ScheduledFault]>::to_vec,
+        ) {
+            while begun.elapsed() < strike.at {
+                self.tick()?;
+            }
+            let due = Instant::now();
+            while !self
+                .inject(&strike)
+                .with_context(|| strike.fault.to_string())?
+                && script.is_some()
+            {
+                ensure!(
+                    due.elapsed() < wait::TIMEOUT,
+                    "never possible: {}",
+                    strike.fault
+                );
+                self.tick()?;
+            }
+            // Delay the rest of the script too, so that no fault is cut short.
+            if script.is_some() {
+                begun += due.elapsed();
+            }
+        }
+        while begun.elapsed() < length {
+            self.tick()?;
+        }
+        self.log("the faults end");
+        for recovery in std::mem::take(&mut self.recoveries) {
+            self.recover(recovery.1)?;
+        }
+        self.await_recovery()?;
+        self.report.rounds += 1;
+        Ok(())
+    }
+
+    /// One step: waits briefly, ends faults that are due, and checks all processes and workers.
+    pub(super) fn tick(&mut self) -> Result<()> {
+        thread::sleep(TICK);
+        let now = Instant::now();
+        let (due, rest) = std::mem::take(&mut self.recoveries)
+            .into_iter()
+            .partition(|(at, _)| *at <= now);
+        self.recoveries = rest;
+        let due: Vec<(Instant, Recovery)> = due;
+        for (_, recovery) in due {
+            self.recover(recovery)?;
+        }
+        self.supervise()?;
+        for hang in self.workers.hangs() {
+            self.finding(hang);
+        }
+        Ok(())
+    }
+
+    fn process(&mut self, name: &str) -> &mut Process {
+        match self.shape.mounts.iter().position(|known| known == name) {
+            Some(at) => self.mounts[at].process_mut(),
+            None => self.cluster.node(name),
+        }
+    }
+
+    fn is_up(&mut self, name: &str) -> bool {
+        self.process(name).pid().is_some()
+    }
+
+    fn schedule_recovery(&mut self, after: Duration, recovery: Recovery) {
+        self.recoveries.push((Instant::now() + after, recovery));
+    }
+
+    /// Injects a fault. Returns `false` if it is not possible now.
+    fn inject(&mut self, strike: &ScheduledFault) -> Result<bool> {
+        let done = match &strike.fault {
+            Fault::Kill(name) => self.kill(name, strike.duration)?,
+            Fault::KillAll => self.kill_all(strike.duration)?,
+            Fault::KillLeader => match self.leader() {
+                Some(name) => self.kill(&name, strike.duration)?,
+                None => false,
+            },
+            Fault::KillServing(name) => self.kill_serving(name)?,
+            Fault::Stop(name) => self.stop(name, strike.duration)?,
+            Fault::StopLeader => match self.leader() {
+                Some(name) => self.stop(&name, strike.duration)?,
+                None => false,
+            },
+            Fault::Cut { host, way, others } => self.cut(host, *way, others, strike)?,
+            Fault::Fill(name) => self.fill(name, strike.duration)?,
+            Fault::FlipChunks(name) => {
+                damage::flip_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+            }
+            Fault::CutChunks(name) => {
+                damage::cut_chunks(&self.cluster.data_dir(name), strike.salt)? > 0
+            }
+            Fault::WipeStorage(name) | Fault::WipeMeta(name) => self.wipe(name, strike.duration)?,
+            Fault::FlipLog(name) => self.damage_log(name, strike, damage::flip_log)?,
+            Fault::CutLog(name) => self.damage_log(name, strike, damage::cut_log)?,
+        };
+        let lasts = strike.duration.as_secs_f64();
+        if done {
+            *self
+                .report
+                .faults
+                .entry(strike.fault.kind().to_owned())
+                .or_default() += 1;
+            self.log(&format!("{} ({lasts:.1} s)", strike.fault));
+        } else {
+            self.log(&format!("not possible now: {}", strike.fault));
+        }
+        Ok(done)
+    }
+
+    fn kill(&mut self, name: &str, down: Duration) -> Result<bool> {
+        if !self.is_up(name) {
+            return Ok(false);
+        }
+        self.end(name)?;
+        self.schedule_recovery(down, Recovery::Start(name.to_owned()));
+        Ok(true)
+    }
+
+    /// Kills a process with `kill -9`. It is a finding if the process does not end.
+    fn end(&mut self, name: &str) -> Result<()> {
+        self.stopped.remove(name);
+        self.mounted.remove(name);
+        // Kill the supervisor first. Otherwise it would replace each serving process that ends.
+        let children = self.process(name).children();
+        let process = self.process(name);
+        process.signal(libc::SIGKILL)?;
+        for child in children {
+            send_if_there(child, libc::SIGKILL)?;
+        }
+        let process = self.process(name);
+        if let Err(error) = process.exit_within(KILLED_MAX) {
+            self.finding(format!("{name} is not gone after kill -9: {error}"));
+        }
+        Ok(())
+    }
+
+    fn kill_all(&mut self, down: Duration) -> Result<bool> {
+        for name in [self.shape.metas.clone(), self.shape.storages.clone()].concat() {
+            self.kill(&name, down)?;
+        }
+        Ok(true)
+    }
+
+    fn kill_serving(&mut self, name: &str) -> Result<bool> {
+        if !self.is_up(name) || self.stopped.contains(name) || !self.mounted.contains(name) {
+            return Ok(false);
+        }
+        let children = self.process(name).children();
+        for child in &children {
+            send_if_there(*child, libc::SIGKILL)?;
+        }
+        Ok(!children.is_empty())
+    }
+
+    /// Sends a signal to a process and its children.
+    fn signal_all(&mut self, name: &str, signal: i32) -> Result<()> {
+        self.process(name).signal(signal)?;
+        for child in self.process(name).children() {
+            send_if_there(child, signal)?;
+        }
+        Ok(())
+    }
+
+    fn stop(&mut self, name: &str, lasts: Duration) -> Result<bool> {
+        if !self.is_up(name) || !self.stopped.insert(name.to_owned()) {
+            return Ok(false);
+        }
+        self.signal_all(name, libc::SIGSTOP)?;
+        self.schedule_recovery(lasts, Recovery::Continue(name.to_owned()));
+        Ok(true)
+    }
+
+    fn cut(&mut self, host: &str, way: Direction, others: &[String], strike: &ScheduledFault) -> Result<bool> {
+        let others: Vec<&str> = others.iter().map(String::as_str).collect();
+        self.cuts
+            .insert(strike.salt, network::cut_links(host, &others, way));
+        self.set_cuts()?;
+        self.schedule_recovery(strike.duration, Recovery::Heal(strike.salt));
+        Ok(!others.is_empty())
+    }
+
+    fn set_cuts(&self) -> Result<()> {
+        self.cluster
+            .network()?
+            .cut(&self.cuts.values().flatten().cloned().collect::<Vec<_>>())
+    }
+
+    fn fill(&mut self, name: &str, lasts: Duration) -> Result<bool> {
+        self.cluster.disk(name)?.fill()?;
+        self.may_exit_until
+            .insert(name.to_owned(), Instant::now() + lasts + EXIT_GRACE);
+        self.schedule_recovery(lasts, Recovery::Free(name.to_owned()));
+        Ok(true)
+    }
+
+    fn wipe(&mut self, name: &str, down: Duration) -> Result<bool> {
+        if self.is_up(name) {
+            self.end(name)?;
+            self.schedule_recovery(down, Recovery::Start(name.to_owned()));
+        }
+        damage::empty(&self.cluster.data_dir(name))?;
+        Ok(true)
+    }
+
+    fn damage_log(
+        &mut self,
+        name: &str,
+        strike: &ScheduledFault,
+        how: impl FnOnce(&Path, u64) -> Result<bool>,
+    ) -> Result<bool> {
+        if self.is_up(name) {
+            self.end(name)?;
+            self.schedule_recovery(strike.duration, Recovery::Start(name.to_owned()));
+        }
+        self.damaged.insert(name.to_owned());
+        how(&self.cluster.data_dir(name), strike.salt)
+    }
+
+    /// Name of the metadata leader, if one responds within a second.
+    fn leader(&self) -> Option<String> {
+        let output = self
+            .cluster
+            .dfsctl(&["--deadline", "1s", "status", "--json"])
+            .ok()?;
+        let status: serde_json::Value = serde_json::from_str(&output.stdout).ok()?;
+        status["meta"]["leader"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
+    }
+
+    fn recover(&mut self, recovery: Recovery) -> Result<()> {
+        self.log(&format!("{recovery:?}"));
+        match recovery {
+            Recovery::Start(name) => self.launch(&name),
+            Recovery::Continue(name) if self.stopped.remove(&name) => {
+                self.signal_all(&name, libc::SIGCONT)
+            }
+            Recovery::Continue(_) => Ok(()),
+            Recovery::Heal(cut) => {
+                self.cuts.remove(&cut);
+                self.set_cuts()
+            }
+            Recovery::Free(name) => self.cluster.disk(&name)?.free(),
+        }
+    }
+
+    fn launch(&mut self, name: &str) -> Result<()> {
+        if self.is_up(name) {
+            return Ok(());
+        }
+        // A dead predecessor may have left its entry in the mount table. That entry does not show
+        // that the new process works.
+        self.mounted.remove(name);
+        match self.shape.mounts.iter().position(|known| known == name) {
+            Some(at) => self.mounts[at].launch(),
+            None => self.cluster.start(name),
+        }
+    }
+
+    /// Starts processes again that exited on their own, as an init system would.
+    fn supervise(&mut self) -> Result<()> {
+        let all = [
+            &self.shape.metas[..],
+            &self.shape.storages[..],
+            &self.shape.mounts[..],
+        ]
+        .concat();
+        for name in all {
+            self.record_mounted(&name);
+            let Some(status) = self.process(&name).ended() else {
+                continue;
+            };
+            self.process(&name).exit_within(Duration::ZERO)?;
+            let tail = logs::tail(self.process(&name).log(), 6);
+            if self.damaged.remove(&name) {
+                self.remark("a metadata node rejected its corrupt log and got an empty disk");
+                self.log(&tail);
+                damage::empty(&self.cluster.data_dir(&name))?;
+            } else if self
+                .may_exit_until
+                .get(&name)
+                .is_some_and(|until| Instant::now() < *until)
+            {
+                self.remark("a node exited because its disk was full");
+            } else if self.shape.mounts.contains(&name) && !self.mounted.contains(&name) {
+                self.remark("a mount could not start during faults");
+            } else {
+                self.finding(format!("{name} exited unexpectedly with {status}:\n{tail}"));
+            }
+            self.mounted.remove(&name);
+            self.schedule_recovery(RESTART, Recovery::Start(name));
+        }
+        Ok(())
+    }
+
+    fn record_mounted(&mut self, name: &str) {
+        let path = self
+            .shape
+            .mounts
+            .iter()
+            .position(|known| known == name)
+            .map(|at| self.mounts[at].path());
+        if path.is_some_and(mount::is_mounted) {
+            self.mounted.insert(name.to_owned());
+        }
+    }
+
+    /// Whether all processes are running and all mounts are mounted.
+    pub(super) fn all_up(&mut self) -> bool {
+        let all = [
+            &self.shape.metas[..],
+            &self.shape.storages[..],
+            &self.shape.mounts[..],
+        ]
+        .concat();
+        let paths: Vec<PathBuf> = self
+            .mounts
+            .iter()
+            .map(|mount| mount.path().to_owned())
+            .collect();
+        all.iter().all(|name| self.is_up(name)) && paths.iter().all(|path| mount::is_mounted(path))
+    }
+
+    /// Path of the first mount.
+    pub(super) fn mount_path(&self) -> PathBuf {
+        self.mounts[0].path().to_owned()
+    }
+
+    /// From now on, no process may exit on its own.
+    pub(super) fn forbid_exits(&mut self) {
+        self.may_exit_until.clear();
+        self.damaged.clear();
+    }
+
+    /// Stops everything and checks the logs.
+    pub(super) fn finish(mut self) -> Result<ChaosReport> {
+        for path in fs::read_dir(self.cluster.dir().join("log"))? {
+            let path = path?.path();
+            for line in logs::unexpected(&path, &super::checker::expected_logs()) {
+                self.finding(format!("{}: {line}", path.display()));
+            }
+        }
+        if !self.report.findings.is_empty() {
+            self.cluster.keep();
+            println!("logs and data are kept in {}", self.cluster.dir().display());
+        }
+        for mut mount in std::mem::take(&mut self.mounts) {
+            if let Err(error) = mount.stop() {
+                self.report
+                    .findings
+                    .push(format!("a mount does not stop: {error:#}"));
+            }
+        }
+        Ok(self.report)
+    }
+}

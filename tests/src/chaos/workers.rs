@@ -1,0 +1,223 @@
+//! Starts, monitors and ends the worker processes.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+
+use super::{
+    DEADLINE,
+    journal::{self, JournalRecord, now},
+    worker::{self, WorkerKind, WorkerArgs},
+};
+use crate::{bins, history::Outcome, process, wait};
+
+/// Number of workers on small files, half of them on each mount.
+const REGISTERS: u64 = 4;
+/// Number of workers on trees, half of them on each mount.
+const TREES: u64 = 2;
+/// Longest time that an operation may take. The kernel makes up to three requests for an operation (two lookups and one
+/// change), each of which may take four timeouts. The mount may also be frozen twice in the meantime. The rest is
+/// reserve for a busy machine.
+const HANG: Duration = Duration::from_secs(3 * 4 * DEADLINE.as_secs() + 2 * 12 + 16);
+
+/// The workers of a round.
+#[derive(Debug)]
+pub(super) struct Workers {
+    scratch: PathBuf,
+    mounts: Vec<PathBuf>,
+    /// Directory with the journals of this round.
+    pub(super) state: PathBuf,
+    running: Vec<(WorkerArgs, Child)>,
+    hung: BTreeSet<String>,
+}
+
+impl Workers {
+    pub(super) fn new(scratch: PathBuf, mounts: Vec<PathBuf>) -> Self {
+        Self {
+            state: scratch.clone(),
+            scratch,
+            mounts,
+            running: Vec::new(),
+            hung: BTreeSet::new(),
+        }
+    }
+
+    /// Starts the workers of a round.
+    pub(super) fn start(&mut self, seed: u64) -> Result<()> {
+        self.state = self.scratch.join(format!("round-{seed}"));
+        fs::create_dir_all(&self.state)?;
+        self.hung.clear();
+        for number in 0..REGISTERS + TREES {
+            let kind = if number < REGISTERS {
+                WorkerKind::Register
+            } else {
+                WorkerKind::Tree
+            };
+            self.launch(kind, number, seed)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a worker.
+    pub(super) fn launch(&mut self, kind: WorkerKind, number: u64, seed: u64) -> Result<()> {
+        let mut mounts = self.mounts.clone();
+        let first = usize::try_from(number)? % mounts.len();
+        mounts.rotate_left(first);
+        let task = WorkerArgs {
+            kind,
+            number,
+            seed,
+            mounts,
+            state: self.state.clone(),
+        };
+        let output_text = File::create(self.state.join(format!("{}.log", task.name())))?;
+        let paths: Vec<_> = task
+            .mounts
+            .iter()
+            .map(|mount| mount.display().to_string())
+            .collect();
+        let child = Command::new(bins::path("dfs-chaos")?)
+            .args([
+                "worker",
+                "--kind",
+                &format!("{kind:?}").to_lowercase(),
+                "--number",
+                &number.to_string(),
+            ])
+            .args([
+                "--seed",
+                &seed.to_string(),
+                "--mounts",
+                &paths.join(","),
+                "--state",
+            ])
+            .arg(&task.state)
+            .stdin(Stdio::null())
+            .stdout(output_text.try_clone()?)
+            .stderr(output_text)
+            .spawn()
+            .context("cannot start a worker")?;
+        self.running.push((task, child));
+        Ok(())
+    }
+
+    /// Workers whose current operation takes too long. Each is reported once.
+    pub(super) fn hangs(&mut self) -> Vec<String> {
+        let mut found = Vec::new();
+        for (task, child) in &self.running {
+            let Some((since, what)) = worker::pulse(&task.pulse()) else {
+                continue;
+            };
+            let taken = Duration::from_nanos(now().saturating_sub(since));
+            if taken > HANG && self.hung.insert(task.name()) {
+                let stack =
+                    fs::read_to_string(format!("/proc/{}/stack", child.id())).unwrap_or_default();
+                found.push(format!(
+                    "{}: {what} takes {:.0} s:\n{stack}",
+                    task.name(),
+                    taken.as_secs_f64()
+                ));
+            }
+        }
+        found
+    }
+
+    /// Number of successful operations of each worker.
+    pub(super) fn successes(&self) -> Result<Vec<(String, usize)>> {
+        let count = |task: &WorkerArgs| -> Result<usize> {
+            Ok(journal::read(&task.journal())?
+                .iter()
+                .filter(|line| is_success(line))
+                .count())
+        };
+        self.running
+            .iter()
+            .map(|(task, _)| Ok((task.name(), count(task)?)))
+            .collect()
+    }
+
+    /// Whether all workers have ended.
+    pub(super) fn have_exited(&mut self) -> bool {
+        self.running
+            .iter_mut()
+            .all(|(_, child)| child.try_wait().is_ok_and(|status| status.is_some()))
+    }
+
+    /// Asks all workers to end.
+    pub(super) fn request_stop(&self) -> Result<()> {
+        Ok(fs::write(worker::stop_file(&self.state), "")?)
+    }
+
+    /// Collects the workers that have ended and kills the others. Returns what went wrong.
+    pub(super) fn collect(&mut self) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        for (task, mut child) in std::mem::take(&mut self.running) {
+            let name = task.name();
+            let status = match child.try_wait()? {
+                Some(status) => status,
+                None => {
+                    let doing = worker::pulse(&task.pulse()).map(|(_, what)| what);
+                    found.push(format!("{name} does not end; it is in {doing:?}"));
+                    process::send(child.id(), libc::SIGKILL)?;
+                    match wait::some_within("end", super::tree::KILL_MAX, || {
+                        child.try_wait().ok().flatten()
+                    }) {
+                        Ok(_) => continue,
+                        Err(_) => {
+                            found.push(format!("{name} cannot be killed"));
+                            continue;
+                        }
+                    }
+                }
+            };
+            if !status.success() {
+                let output_text =
+                    fs::read_to_string(self.state.join(format!("{name}.log"))).unwrap_or_default();
+                found.push(format!("worker {name} ended with {status}: {output_text}"));
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        for (_, child) in &mut self.running {
+            let _ = child.kill();
+        }
+    }
+}
+
+fn is_success(line: &JournalRecord) -> bool {
+    match line {
+        JournalRecord::Returned { answer, .. } => *answer != Outcome::Unknown,
+        JournalRecord::Step { succeeded, .. } => *succeeded,
+        JournalRecord::Called { .. } | JournalRecord::Tree { .. } | JournalRecord::Violation(_) => false,
+    }
+}
+
+/// The journals of a round, each with the name of its worker.
+pub(super) fn journals(state: &Path) -> Result<Vec<(String, Vec<JournalRecord>)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(state)? {
+        let path = entry?.path();
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "journal")
+        {
+            let name = path
+                .file_stem()
+                .map(|stem| stem.to_string_lossy().into_owned())
+                .unwrap_or_default();
+            found.push((name, journal::read(&path)?));
+        }
+    }
+    found.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(found)
+}

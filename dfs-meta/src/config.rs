@@ -15,7 +15,7 @@ use dfs_common::{
 use dfs_proto::transport::{check_address, check_listen_options};
 
 use crate::{
-    control, fsm,
+    leader, fsm,
     raft::{self, Member},
 };
 
@@ -318,8 +318,8 @@ impl Config {
 
     /// Settings of the control loops.
     #[must_use]
-    pub fn control(&self) -> control::LeaderSettings {
-        let settings = control::LeaderSettings {
+    pub fn control(&self) -> leader::LeaderSettings {
+        let settings = leader::LeaderSettings {
             heartbeat: self.heartbeat.0,
             suspect: self.suspect.0,
             dead: self.dead.0,
@@ -327,7 +327,7 @@ impl Config {
             trim_grace: self.trim_grace.0,
             orphan_grace: self.unknown_grace.0,
             full_report_delay: self.inventory_delay.0,
-            ..control::LeaderSettings::default()
+            ..leader::LeaderSettings::default()
         };
         settings.with_session_lease(self.session_lease.0)
     }

@@ -7,7 +7,7 @@ use dfs_proto::{
 };
 
 use crate::{
-    control,
+    leader,
     fsm::{Counters, Node},
     raft,
 };
@@ -16,7 +16,7 @@ use crate::{
 const LIVE_COPIES: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
 /// Adds the figures of this node to `registry`.
-pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control: control::Handle) {
+pub(crate) fn register(registry: &mut Registry, raft: raft::RaftHandle, control: leader::Controller) {
     register_collector(registry, move |sheet| {
         own(sheet, &raft);
         if !raft.leadership().borrow().is_leader {
@@ -175,7 +175,7 @@ fn stored(sheet: &mut MetricWriter<'_>, counters: &Counters) {
 
 fn storage(
     sheet: &mut MetricWriter<'_>,
-    control: &control::Handle,
+    control: &leader::Controller,
     nodes: &[Node],
 ) -> Result<(), RpcError> {
     let figures = control.figures(nodes)?;
@@ -210,7 +210,7 @@ fn storage(
 
 fn repair(
     sheet: &mut MetricWriter<'_>,
-    control: &control::Handle,
+    control: &leader::Controller,
     counters: &Counters,
 ) -> Result<(), RpcError> {
     let figures = control.repair_figures(counters)?;

@@ -39,7 +39,7 @@ use dfs_proto::{
 use tokio::sync::Semaphore;
 use tonic::transport::{Server, server::Router};
 
-use crate::{control, fsm::State, raft};
+use crate::{leader, fsm::State, raft};
 
 /// Largest request in bytes: the `CommitFile` of a 3 TiB file with chunks of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
@@ -53,13 +53,13 @@ const LONG_LAYOUTS_MAX: usize = 4;
 #[derive(Clone)]
 pub struct Service {
     raft: raft::RaftHandle,
-    control: control::Handle,
+    control: leader::Controller,
     risks: Arc<risks::Counting>,
     long_layouts: Arc<Semaphore>,
 }
 
 impl Service {
-    fn new(raft: raft::RaftHandle, control: control::Handle) -> Self {
+    fn new(raft: raft::RaftHandle, control: leader::Controller) -> Self {
         let long_layouts = Arc::new(Semaphore::new(LONG_LAYOUTS_MAX));
         Self {
             raft,
@@ -75,7 +75,7 @@ impl Service {
 pub fn add<L: Clone>(
     server: &mut Server<L>,
     raft: raft::RaftHandle,
-    control: control::Handle,
+    control: leader::Controller,
 ) -> Router<L> {
     let service = Service::new(raft, control);
     server

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::Config,
-    control,
+    leader,
     raft::{self, RaftNode, StartError},
     rpc,
 };
@@ -68,12 +68,12 @@ impl Server {
     /// As [`Server::start`].
     pub fn start_with(
         config: &Config,
-        tunables: control::LeaderSettings,
+        tunables: leader::LeaderSettings,
     ) -> BoxFuture<'_, Result<Self, ServerError>> {
         Box::pin(Self::begin(config, tunables))
     }
 
-    async fn begin(config: &Config, tunables: control::LeaderSettings) -> Result<Self, ServerError> {
+    async fn begin(config: &Config, tunables: leader::LeaderSettings) -> Result<Self, ServerError> {
         let address = config.listen;
         // The port comes first: a second process with the same settings must not touch anything.
         let listener = transport::listen(address)
@@ -84,7 +84,7 @@ impl Server {
             })?;
         let node = RaftNode::start(config.raft()).await?;
         let cancel = CancellationToken::new();
-        let control = control::Handle::new(node.handle(), tunables);
+        let control = leader::Controller::new(node.handle(), tunables);
         let mut registry = metrics::registry();
         let calls = RpcMetricsLayer::new(&mut registry);
         crate::metrics::register(&mut registry, node.handle(), control.clone());
@@ -104,7 +104,7 @@ impl Server {
         let stop = cancel.clone().cancelled_owned();
         let serving =
             tokio::spawn(router.serve_with_incoming_shutdown(transport::incoming(listener), stop));
-        let control = tokio::spawn(control::run(control, cancel.clone()));
+        let control = tokio::spawn(leader::run(control, cancel.clone()));
         tracing::info!(name = config.name, %address, version = env!("CARGO_PKG_VERSION"), "dfs-meta serves");
         Ok(Self {
             node,

@@ -4,7 +4,7 @@
 //! [`BYTES_MAX`] bytes. Numbers start at 1, grow by one and are never reused. Times come from the leader's clock and
 //! never decrease. An event is a [`Fact`] with typed fields; its text is generated when it is shown.
 //!
-//! The effects of a command are recorded while it is applied (`State::event`). `control::events` proposes what only the
+//! The effects of a command are recorded while it is applied (`State::event`). `leader::events` proposes what only the
 //! leader sees, such as a repaired chunk or a finished scrub. It combines facts, so that many of them cost only one log
 //! entry per second.
 //!

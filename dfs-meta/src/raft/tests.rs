@@ -32,7 +32,7 @@ use super::{
     types::{MetaNode, SnapshotMeta, Vote},
     leadership::Compaction,
 };
-use crate::{control, fsm::Command};
+use crate::{leader, fsm::Command};
 
 fn sessions(group: &Group, at: usize) -> usize {
     group.handle(at).read_local(|state| state.sessions().count())
@@ -716,7 +716,7 @@ async fn leader_without_quorum_rejects_reads_and_writes() {
         .expect("stops serving")
         .unwrap();
     let mut registry = metrics::Registry::default();
-    let control = control::Handle::new(group.handle(leader).clone(), control::LeaderSettings::default());
+    let control = leader::Controller::new(group.handle(leader).clone(), leader::LeaderSettings::default());
     crate::metrics::register(&mut registry, group.handle(leader).clone(), control);
     let page = metrics::encode_text(&registry).unwrap();
     assert!(

@@ -12,7 +12,7 @@ use super::{
     trash::retention_ms,
 };
 use crate::{
-    control::{ReclaimableSpace, NodeStats},
+    leader::{ReclaimableSpace, NodeStats},
     fsm::{Admin, Command, Counters, DoomedOn, Figure, Node, Pending, Risk, Risks},
     raft::MemberStatus,
 };

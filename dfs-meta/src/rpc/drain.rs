@@ -11,7 +11,7 @@ use super::{
     admin::{figure_to_wire, node_to_wire},
     invalid,
 };
-use crate::control::{
+use crate::leader::{
     RebalanceStatus,
     nodes::{NodeChangePreview, NodeChange},
     rebalance::NodeUsage,

@@ -12,7 +12,7 @@ use dfs_proto::{
 
 use super::{SHORT_CHUNKS_MAX, Service, addresses, invalid, namespace::of_inode, session::millis};
 use crate::{
-    control::reports::BadReplicaReport,
+    leader::reports::BadReplicaReport,
     fsm::{FileLayout, State},
 };
 

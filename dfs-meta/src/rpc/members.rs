@@ -10,7 +10,7 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use super::{Service, invalid};
 use crate::{
     config::{check_name, raft_id},
-    control,
+    leader,
     fsm::Fact,
     raft::{RaftHandle, Member, MembershipProgress},
 };
@@ -44,7 +44,7 @@ const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Storage nodes and clients learn of a new member with their next heartbeat or renewal. Until then, the members that
 /// they know must not all leave. Returns the time until at least one of the members that stay without `leaves` has been
 /// there for long enough.
-fn until_others_are_known(raft: &RaftHandle, control: &control::Handle, leaves: &str) -> Duration {
+fn until_others_are_known(raft: &RaftHandle, control: &leader::Controller, leaves: &str) -> Duration {
     let told_within =
         (control.settings().renewal.max(control.settings().heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
     let joined: BTreeMap<String, i64> = raft.read_local(|state| {

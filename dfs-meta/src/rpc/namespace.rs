@@ -134,7 +134,7 @@ impl Service {
             })
             .await?;
         let figures = self.control.figures(&nodes)?;
-        let sum = |of: fn(&crate::control::NodeStats) -> u64| {
+        let sum = |of: fn(&crate::leader::NodeStats) -> u64| {
             figures.iter().map(of).fold(0, u64::saturating_add)
         };
         let capacity = sum(|f| f.capacity_bytes);

@@ -12,7 +12,7 @@ use dfs_proto::{
 
 use super::{Service, invalid, session::millis};
 use crate::{
-    control::{
+    leader::{
         disks::QuarantinedReplica,
         heartbeat::{Heartbeat, NodeCommands, NodeRegistration},
         inventory::{ReportedReplica, ReportPage},

@@ -11,7 +11,7 @@ use dfs_proto::{
 
 use super::{Service, admin::chunks_to_wire, invalid, session::millis};
 use crate::{
-    control::{
+    leader::{
         patience::{FILE_SCAN_BUDGET, ScanBudget},
         repair::{RepairFailure, PlanOutcome},
         repairs::{RepairStats, LimitChange, NodeRepairLoad, ChunkRepairStatus},

@@ -3,7 +3,7 @@
 use dfs_proto::{status::RpcError, v1};
 
 use super::Service;
-use crate::{control::replication::ReplicationPreview, fsm::Settings};
+use crate::{leader::replication::ReplicationPreview, fsm::Settings};
 
 impl Service {
     pub(super) async fn handle_set_replication(

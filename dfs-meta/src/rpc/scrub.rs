@@ -8,7 +8,7 @@ use dfs_proto::{
 };
 
 use super::Service;
-use crate::{control::disks::NodeScrubStatus, fsm::Node};
+use crate::{leader::disks::NodeScrubStatus, fsm::Node};
 
 impl Service {
     pub(super) async fn handle_scrub_status(

@@ -9,7 +9,7 @@ use dfs_proto::{
 
 use super::{Service, invalid};
 use crate::{
-    control::sessions::PinReport,
+    leader::sessions::PinReport,
     fsm::{Command, Reply, Settings},
 };
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use dfs_common::units::ByteSize;
-use dfs_meta::{control, raft};
+use dfs_meta::{leader, raft};
 use dfs_proto::sim_hooks::{SimConnecting, SimIncoming, SimHooks};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
@@ -326,7 +326,7 @@ fn storage_args(name: &str, number: u32, meta: &[String], disk: &Path, seed: u64
 }
 
 /// Scales the tunables of the control loops to the shorter times of the simulation.
-fn tunables(settings: control::LeaderSettings, defect: Option<Defect>) -> control::LeaderSettings {
+fn tunables(settings: leader::LeaderSettings, defect: Option<Defect>) -> leader::LeaderSettings {
     let seconds = Duration::from_secs;
     let never_with = |cause: Defect, time: u64| {
         seconds(if defect == Some(cause) {
@@ -335,12 +335,12 @@ fn tunables(settings: control::LeaderSettings, defect: Option<Defect>) -> contro
             time
         })
     };
-    control::LeaderSettings {
+    leader::LeaderSettings {
         orphan_grace: never_with(Defect::OrphansKept, 26),
         full_report_interval: seconds(30),
         full_report_delay: seconds(5),
         placement_valid: seconds(3),
-        repair: control::RepairSettings {
+        repair: leader::RepairSettings {
             lease: never_with(Defect::JobsNotLeased, 6),
             grace: seconds(1),
             backoff: seconds(1),

@@ -4,7 +4,7 @@ use dfs_common::{ChunkId, InodeId, backup};
 
 use super::cluster::{Client, Cluster};
 use crate::{
-    control::LeaderSettings,
+    leader::LeaderSettings,
     fsm::{Command, State},
 };
 

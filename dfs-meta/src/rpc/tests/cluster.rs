@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, transport::Channel};
 
 use crate::{
-    control::{self, RepairSettings, LeaderSettings},
+    leader::{self, RepairSettings, LeaderSettings},
     fsm::{self, Command},
     raft::{self, Member, RaftNode},
 };
@@ -115,7 +115,7 @@ impl Cluster {
         .await
         .expect("starts");
         let cancel = CancellationToken::new();
-        let control = control::Handle::new(node.handle(), settings);
+        let control = leader::Controller::new(node.handle(), settings);
         let router = super::super::add(&mut transport::server(), node.handle(), control.clone());
         let stop = cancel.clone();
         let serve = tokio::spawn(async move {
@@ -125,7 +125,7 @@ impl Cluster {
                 .await
                 .expect("serves");
         });
-        let tasks = vec![serve, tokio::spawn(control::run(control, cancel.clone()))];
+        let tasks = vec![serve, tokio::spawn(leader::run(control, cancel.clone()))];
         let cluster = Self {
             node,
             address,

@@ -14,7 +14,7 @@ use super::{
     cluster::{Client, Cluster},
 };
 use crate::{
-    control::{self, LeaderSettings},
+    leader::{self, LeaderSettings},
     fsm::CommittedChunk,
 };
 
@@ -35,7 +35,7 @@ async fn a_long_file_does_not_hold_up_the_runtime() {
         .expect("publishes");
     let service = Service::new(
         cluster.raft(),
-        control::Handle::new(cluster.raft(), LeaderSettings::default()),
+        leader::Controller::new(cluster.raft(), LeaderSettings::default()),
     );
 
     // While all others have the turns, its layout is not put together.

@@ -4,7 +4,7 @@ use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1};
 
 use super::cluster::{Client, Cluster};
-use crate::control::LeaderSettings;
+use crate::leader::LeaderSettings;
 
 fn lock(client: &Client, action: v1::LockAction, exclusive: bool) -> v1::LockRequest {
     let lock = v1::FileLock {

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{Cluster, code};
-use crate::control::LeaderSettings;
+use crate::leader::LeaderSettings;
 
 /// A metadata node that waits to be added, but takes no entries.
 struct Stuck;

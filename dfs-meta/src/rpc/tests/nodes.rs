@@ -12,7 +12,7 @@ use dfs_proto::{
 use tonic::transport::Channel;
 
 use super::cluster::{Client, Cluster, code, impatient, quick, unlink};
-use crate::control::{RepairSettings, LeaderSettings};
+use crate::leader::{RepairSettings, LeaderSettings};
 
 mod arriving;
 mod leaving;

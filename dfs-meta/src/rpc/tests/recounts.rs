@@ -6,7 +6,7 @@ use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
 
 use super::cluster::{Client, Cluster};
 use crate::{
-    control::LeaderSettings,
+    leader::LeaderSettings,
     fsm::{Command, State, check::check},
 };
 

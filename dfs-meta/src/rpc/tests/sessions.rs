@@ -7,7 +7,7 @@ use dfs_proto::{
 };
 
 use super::cluster::{CHUNK_SIZE, Client, Cluster, code, create, quick, unlink};
-use crate::control::LeaderSettings;
+use crate::leader::LeaderSettings;
 
 #[tokio::test]
 async fn a_repeated_sequence_number_has_its_effect_once() {

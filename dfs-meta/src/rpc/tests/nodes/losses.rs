@@ -1,7 +1,7 @@
 //! Copies that are lost with a disk, or before their file is published.
 
 use super::*;
-use crate::{control, rpc::Service};
+use crate::{leader, rpc::Service};
 
 fn failure() -> v1::DiskEvent {
     let failure = v1::DiskFailure {
@@ -286,7 +286,7 @@ async fn a_leader_that_was_restarted_in_its_term_has_another_number() {
     // This one leads in the same term, and knows as little as after a restart.
     let restarted = Service::new(
         cluster.raft(),
-        control::Handle::new(cluster.raft(), quick()),
+        leader::Controller::new(cluster.raft(), quick()),
     );
     let beat = v1::HeartbeatRequest {
         node_id: node.id,

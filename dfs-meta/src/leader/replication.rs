@@ -6,7 +6,7 @@
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::status::RpcError;
 
-use super::{Handle, LeaderSettings, placement::Candidate};
+use super::{Controller, LeaderSettings, placement::Candidate};
 use crate::fsm::{self, Command, Counters, Figure, Node};
 
 /// The effects of a replication change.
@@ -20,7 +20,7 @@ pub struct ReplicationPreview {
     pub warnings: Vec<String>,
 }
 
-impl Handle {
+impl Controller {
     /// Changes the number of copies and the write quorum, unless `dry_run` is set. Returns the settings in force.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ use dfs_common::{ChunkId, NodeId};
 use dfs_proto::status::RpcError;
 use lru::LruCache;
 
-use super::{Handle, soft::Soft};
+use super::{Controller, soft::Soft};
 use crate::fsm::{Chunk, State};
 
 /// Maximum number of tracked chunks. A full chunk report finds the lost replicas of evicted ones.
@@ -127,7 +127,7 @@ impl LostReplicaTable {
     }
 }
 
-impl Handle {
+impl Controller {
     /// Notes that `node` has lost its copies of `chunks`, which a writer may list yet. Returns how many of these are
     /// news.
     pub(super) fn note_lost(&self, soft: &mut Soft, node: NodeId, chunks: &[ChunkId]) -> usize {

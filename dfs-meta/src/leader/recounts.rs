@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 use super::Handle;
 use crate::fsm::{Command, State};
 
-impl Handle {
+impl Controller {
     /// Proposes recounts until `cancel`, while this node leads and there are any.
     pub(super) async fn propose_recounts(&self, cancel: &CancellationToken) {
         let mut leadership = self.inner.leadership.clone();

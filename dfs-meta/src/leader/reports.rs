@@ -10,7 +10,7 @@ use dfs_common::{
 use dfs_proto::status::RpcError;
 
 use super::{
-    Handle,
+    Controller,
     repair::{FailureCause, RepairJob},
 };
 use crate::fsm::{Command, Fact, Receipt, Reply};
@@ -41,7 +41,7 @@ pub struct BadReplicaReport {
     pub missing: bool,
 }
 
-impl Handle {
+impl Controller {
     /// Records finished uploads, which primaries report.
     ///
     /// # Errors

@@ -59,7 +59,7 @@ impl Arriving {
     }
 }
 
-impl Handle {
+impl Controller {
     /// Notes those of `chunks` that are about to be published for the first time, and lack copies.
     ///
     /// # Errors

@@ -233,7 +233,7 @@ impl Progress {
     }
 
     /// No chunk lacks copies any more. Returns, once, what the repair has made that ended with this.
-    pub(in crate::control) fn end(&mut self) -> Option<RepairSummary> {
+    pub(in crate::leader) fn end(&mut self) -> Option<RepairSummary> {
         let ended = std::mem::take(&mut self.untold).then_some(self.made);
         if ended.is_some() {
             self.began = None;

@@ -15,7 +15,7 @@ use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Handle,
+    Controller,
     garbage::{self, DueOrphan, GcPolicy, PinnedGarbage},
     heartbeat::may_trim,
     placement::Candidate,
@@ -48,7 +48,7 @@ const TRIM_WINDOW: usize = 512;
 const SURPLUS_SAMPLE: usize = 1024;
 
 /// Runs the control loops until `cancel`. They are idle while this node does not lead.
-pub async fn run(handle: Handle, cancel: CancellationToken) {
+pub async fn run(handle: Controller, cancel: CancellationToken) {
     tokio::join!(
         run_rounds(&handle, &cancel),
         handle.propose_events(&cancel),
@@ -56,7 +56,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     );
 }
 
-async fn run_rounds(handle: &Handle, cancel: &CancellationToken) {
+async fn run_rounds(handle: &Controller, cancel: &CancellationToken) {
     let mut leadership = handle.inner.leadership.clone();
     let mut ticks = tokio::time::interval(handle.settings().tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -93,7 +93,7 @@ async fn run_rounds(handle: &Handle, cancel: &CancellationToken) {
     }
 }
 
-impl Handle {
+impl Controller {
     fn observe(&self, leadership: &mut watch::Receiver<Leadership>) {
         let Leadership {
             is_leader,

@@ -6,7 +6,7 @@ use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use dfs_proto::status::RpcError;
 
 use super::{
-    Handle,
+    Controller,
     repair::{RepairFailure, RepairJob, RepairRequest, PlanOutcome, progress::Throughput},
     runner::{self, MISSING_CHUNKS_END},
 };
@@ -98,7 +98,7 @@ pub struct RepairNowResult {
     pub chunks: Vec<ChunkRepairStatus>,
 }
 
-impl Handle {
+impl Controller {
     /// The progress of repair, from the leader's measurements and the counters of the state.
     ///
     /// # Errors

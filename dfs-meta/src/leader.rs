@@ -60,7 +60,7 @@ use crate::{
 
 /// The control loops as the RPC layer uses them. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle {
+pub struct Controller {
     inner: Arc<Inner>,
 }
 
@@ -159,7 +159,7 @@ fn rules(settings: fsm::Settings, tunables: &LeaderSettings) -> placement::Place
     }
 }
 
-impl Handle {
+impl Controller {
     /// The control loops of this node. They are idle until [`run`] is started and this node leads.
     #[must_use]
     pub fn new(raft: raft::RaftHandle, settings: LeaderSettings) -> Self {

@@ -3,7 +3,7 @@
 use dfs_common::node::NodeState;
 
 use super::{RepairRequest, ReplicationPolicy};
-use crate::control::placement::{self, Candidate};
+use crate::leader::placement::{self, Candidate};
 
 /// The replicas of a chunk.
 pub(super) struct Redundancy<'a> {

@@ -7,7 +7,7 @@ use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, node::NodeState};
 use dfs_proto::status::RpcError;
 
 use super::{
-    Handle,
+    Controller,
     placement::Candidate,
     rebalance::{NodeUsage, ClusterUsage, ReplicaMove, replica_states_known, destination},
     repair::{PlanOutcome, progress::Throughput},
@@ -56,7 +56,7 @@ enum Round {
     Stuck,
 }
 
-impl Handle {
+impl Controller {
     /// Starts a rebalance (`Some(true)`), stops it (`Some(false)`), or leaves it as it is. Returns the current state.
     ///
     /// # Errors

@@ -156,7 +156,7 @@ impl VolumeTable {
     }
 }
 
-impl Handle {
+impl Controller {
     /// Processes what a heartbeat reports about bad copies and disks.
     pub(super) async fn take_disks(
         &self,

@@ -9,7 +9,7 @@ use dfs_common::{
 use dfs_proto::status::RpcError;
 
 use super::{
-    Handle,
+    Controller,
     patience::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
     placement::Candidate,
 };
@@ -75,7 +75,7 @@ pub struct NodeChangePreview {
     pub done: bool,
 }
 
-impl Handle {
+impl Controller {
     /// Forecasts what `verb` would do to a node, and does it unless `dry_run` is set or a removal without `lose` has
     /// obstacles. In these cases `done` is false.
     ///

@@ -141,7 +141,7 @@ impl Recorder {
     }
 }
 
-impl Handle {
+impl Controller {
     /// Adds something that this leader observed to the event log, within about a second. Never fails and never waits.
     /// Does nothing on a node that does not lead. The effects of commands are recorded by the state machine itself, not
     /// here.

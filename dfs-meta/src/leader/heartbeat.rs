@@ -22,7 +22,7 @@ use dfs_common::{
 use dfs_proto::status::RpcError;
 
 use super::{
-    Handle,
+    Controller,
     detector::FailureReporter,
     disks::QuarantinedReplica,
     inventory::{self, ReportedReplica, ReportPage},
@@ -145,7 +145,7 @@ enum ReplicaStatus {
     WrongLength,
 }
 
-impl Handle {
+impl Controller {
     /// Registers a storage node. Returns its number and the cluster's settings.
     ///
     /// # Errors
@@ -268,7 +268,7 @@ impl Handle {
     /// Handles the orderly stop of a storage node.
     ///
     /// # Errors
-    /// As [`Handle::register`].
+    /// As [`Controller::register`].
     pub async fn deregister(&self, node: NodeId, incarnation: u64) -> Result<(), RpcError> {
         self.apply(Command::DeregisterNode { node, incarnation })
             .await?;

@@ -20,7 +20,7 @@ pub(crate) struct Args {
     /// Metadata nodes (host:port,...; optional with --meta), optionally followed by :/path to mount
     /// a subdirectory; then the mount point
     #[arg(required = true, num_args = 1..=2, value_names = ["META[:/PATH]", "MOUNTPOINT"])]
-    places: Vec<String>,
+    positionals: Vec<String>,
     /// Mount options, separated by commas
     #[arg(short = 'o', value_name = "OPTION[=VALUE],...")]
     _options: Vec<String>,
@@ -63,11 +63,11 @@ pub(crate) struct Args {
     pub(crate) local_locks: bool,
     /// Maximum staleness of cached names and attributes; 0 or none disables caching
     #[arg(long, env = "DFS_CACHE", value_name = "SECONDS", default_value = "1")]
-    pub(crate) cache: TimeOrNone,
+    pub(crate) attr_timeout: DurationOrNone,
     /// Interval between background commits of O_APPEND data; 0 or none commits only on close and
     /// fsync
     #[arg(long, env = "DFS_COMMIT", value_name = "SECONDS", default_value = "30")]
-    pub(crate) commit: TimeOrNone,
+    pub(crate) commit_interval: DurationOrNone,
     /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
     /// default with --write-once)
     #[arg(
@@ -77,7 +77,7 @@ pub(crate) struct Args {
         default_value = "keep",
         default_value_if("write_once", "true", "discard")
     )]
-    pub(crate) killed: Killed,
+    pub(crate) killed: KilledPolicy,
     /// Number of I/O threads; one handles about 2 GB/s
     #[arg(long, env = "DFS_WORKER_THREADS", default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -87,7 +87,7 @@ pub(crate) struct Args {
     pub(crate) run_dir: Option<PathBuf>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics; each mount needs its own address
     #[arg(long, env = "DFS_METRICS", value_name = "IP:PORT")]
-    pub(crate) metrics: Option<SocketAddr>,
+    pub(crate) metrics_listen: Option<SocketAddr>,
     /// Log to this file; a background mount has no log otherwise
     #[arg(long, env = "DFS_LOG_FILE", value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,
@@ -136,9 +136,9 @@ const READ_ONLY: &str = "--read-only";
 
 /// A duration given in seconds or with a unit; `none` is zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct TimeOrNone(pub(crate) Duration);
+pub(crate) struct DurationOrNone(pub(crate) Duration);
 
-impl FromStr for TimeOrNone {
+impl FromStr for DurationOrNone {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -154,7 +154,7 @@ impl FromStr for TimeOrNone {
     }
 }
 
-impl fmt::Display for TimeOrNone {
+impl fmt::Display for DurationOrNone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         HumanDuration(self.0).fmt(f)
     }
@@ -162,7 +162,7 @@ impl fmt::Display for TimeOrNone {
 
 /// Policy for uncommitted data of a process that is killed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum Killed {
+pub(crate) enum KilledPolicy {
     /// Discard the data unless it was only appended, so that a partial file never replaces a
     /// complete one.
     Discard,
@@ -204,7 +204,7 @@ impl Default for MountFlags {
 
 /// An invalid command line.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Mistake {
+pub(crate) enum UsageError {
     /// An unknown mount option.
     #[error("unknown mount option {0:?}; `mount.dfs --help` lists them")]
     UnknownOption(String),
@@ -229,7 +229,7 @@ impl Args {
     /// Parses a command line whose first argument is the program's name.
     pub(crate) fn parse_from_args(
         args: impl IntoIterator<Item = OsString>,
-    ) -> Result<Self, Mistake> {
+    ) -> Result<Self, UsageError> {
         let (mut args, options) = split_options(args.into_iter().collect());
         let mut flags = MountFlags::default();
         // Insert after the other flags, so that mount options take precedence, but before `--`.
@@ -241,16 +241,16 @@ impl Args {
         args.splice(at..at, translated.into_iter().map(OsString::from));
         let mut matches = config::parse(Self::command(), args)?;
         let mut parsed = Self::from_arg_matches_mut(&mut matches)
-            .map_err(|error| Mistake::Parse(ParseError::Clap(error)))?;
+            .map_err(|error| UsageError::Parse(ParseError::Clap(error)))?;
         parsed.mount_flags = flags;
         // The background processes run in `/`. This fails only for an empty path, which could not
         // have been read.
         parsed.config = parsed
             .config
             .and_then(|path| std::path::absolute(path).ok());
-        if let [source, _] = parsed.places.as_slice() {
+        if let [source, _] = parsed.positionals.as_slice() {
             let (meta, path) = split_source(source);
-            parsed.subtree = names_of(path)?;
+            parsed.subtree = path_components(path)?;
             // `:/path` takes the metadata nodes from --meta or the environment.
             if !meta.is_empty() {
                 parsed.client.meta = meta
@@ -263,7 +263,7 @@ impl Args {
             }
         }
         if parsed.client.meta.is_empty() {
-            Err(Mistake::NoCluster)
+            Err(UsageError::NoCluster)
         } else {
             Ok(parsed)
         }
@@ -271,7 +271,7 @@ impl Args {
 
     /// The mount point as given on the command line.
     pub(crate) fn mountpoint(&self) -> PathBuf {
-        self.places
+        self.positionals
             .last()
             .map(PathBuf::from)
             .expect("clap requires one")
@@ -280,7 +280,7 @@ impl Args {
     /// The source shown in the mount table. It matches fstab, so that mount(8) recognizes an
     /// existing mount.
     pub(crate) fn source(&self) -> String {
-        match self.places.as_slice() {
+        match self.positionals.as_slice() {
             [source, _] if !source.starts_with(':') => source.clone(),
             [path, _] => format!("{}{path}", self.client.meta.join(",")),
             _ => self.client.meta.join(","),
@@ -288,7 +288,7 @@ impl Args {
     }
 
     /// Whether other users may access the mount.
-    pub(crate) fn serves_others(&self, is_root: bool) -> bool {
+    pub(crate) fn allows_other_users(&self, is_root: bool) -> bool {
         self.allow_other || is_root && !self.no_allow_other
     }
 
@@ -305,14 +305,14 @@ fn split_source(source: &str) -> (&str, &str) {
         .map_or((source, "/"), |at| (&source[..at], &source[at + 1..]))
 }
 
-fn names_of(path: &str) -> Result<Vec<String>, Mistake> {
+fn path_components(path: &str) -> Result<Vec<String>, UsageError> {
     let names: Vec<_> = path
         .split('/')
         .filter(|name| !name.is_empty() && *name != ".")
         .map(str::to_owned)
         .collect();
     if names.iter().any(|name| name == "..") {
-        Err(Mistake::BadSubtree(path.to_owned()))
+        Err(UsageError::BadSubtree(path.to_owned()))
     } else {
         Ok(names)
     }
@@ -324,13 +324,13 @@ fn check_filter(text: &str) -> Result<String, filter::ParseError> {
     EnvFilter::try_new(text).map(|_| text.to_owned())
 }
 
-fn check_address(address: &str) -> Result<(), Mistake> {
+fn check_address(address: &str) -> Result<(), UsageError> {
     dfs_proto::transport::check_address(address).map_err(|error| {
         let error = Args::command().error(
             clap::error::ErrorKind::ValueValidation,
             format!("META: {error}"),
         );
-        Mistake::Parse(ParseError::Clap(error))
+        UsageError::Parse(ParseError::Clap(error))
     })
 }
 
@@ -360,7 +360,7 @@ pub(crate) fn split_options(args: Vec<OsString>) -> (Vec<OsString>, Vec<String>)
     (rest, options.map(str::to_owned).collect())
 }
 
-fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, Mistake> {
+fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, UsageError> {
     let command = Args::command();
     let mut args = Vec::new();
     for option in options {
@@ -373,7 +373,7 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             args.retain(|arg| arg != READ_ONLY);
             continue;
         }
-        if is_kernel_flag(key, flags) || is_accepted(key) {
+        if apply_kernel_flag(key, flags) || is_ignored_option(key) {
             continue;
         }
         let long = match key {
@@ -387,19 +387,19 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             .get_arguments()
             .find(|arg| arg.get_long() == Some(&long))
         else {
-            return Err(Mistake::UnknownOption(option.clone()));
+            return Err(UsageError::UnknownOption(option.clone()));
         };
         match (arg.get_action().takes_values(), value) {
             (true, Some(value)) => args.push(format!("--{long}={value}")),
             (false, None) => args.push(format!("--{long}")),
-            (true, None) => return Err(Mistake::BadOption(option.clone(), "needs a value")),
-            (false, Some(_)) => return Err(Mistake::BadOption(option.clone(), "takes no value")),
+            (true, None) => return Err(UsageError::BadOption(option.clone(), "needs a value")),
+            (false, Some(_)) => return Err(UsageError::BadOption(option.clone(), "takes no value")),
         }
     }
     Ok(args)
 }
 
-fn is_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
+fn apply_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
     match key {
         "nodev" => flags.no_dev = true,
         "dev" => flags.no_dev = false,
@@ -421,7 +421,7 @@ fn is_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
 
 /// Whether an option is accepted and ignored: options meant for mount(8) or systemd, and kernel
 /// options that mount(8) copies from the mount table on remount.
-fn is_accepted(key: &str) -> bool {
+fn is_ignored_option(key: &str) -> bool {
     const NAMES: [&str; 32] = [
         "user_id",
         "group_id",
@@ -463,7 +463,7 @@ fn is_accepted(key: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Args, Mistake> {
+    fn parse(line: &str) -> Result<Args, UsageError> {
         Args::parse_from_args(
             std::iter::once("mount.dfs")
                 .chain(line.split(' '))
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn options_may_stand_anywhere() {
+    fn options_are_accepted_in_any_position() {
         for line in [
             "a:1,b:2 /m -o ro,cache=5",
             "-o ro -ocache=5 a:1,b:2 /m",
@@ -486,7 +486,7 @@ mod tests {
             assert_eq!(args.client.meta, ["a:1", "b:2"], "{line}");
             assert_eq!(args.mountpoint(), PathBuf::from("/m"), "{line}");
             assert!(args.read_only && !args.foreground, "{line}");
-            assert_eq!(args.cache, TimeOrNone(Duration::from_secs(5)), "{line}");
+            assert_eq!(args.attr_timeout, DurationOrNone(Duration::from_secs(5)), "{line}");
         }
         assert!(
             !parse("a:1 /m -o ro,rw").expect("good").read_only,
@@ -503,20 +503,20 @@ mod tests {
         assert_eq!(args.client.deadline.0, Duration::from_secs(7));
         assert_eq!(args.client.read_ahead.0, 8 << 20);
         assert!(args.allow_other && args.foreground);
-        assert_eq!(args.cache.0, Duration::ZERO, "mount options win");
-        assert_eq!(args.killed, Killed::Keep);
+        assert_eq!(args.attr_timeout.0, Duration::ZERO, "mount options win");
+        assert_eq!(args.killed, KilledPolicy::Keep);
         assert_eq!(
             parse("a:1 /m -o killed=discard").expect("good").killed,
-            Killed::Discard
+            KilledPolicy::Discard
         );
         assert_eq!(
             parse("a:1 /m -o write_once").expect("good").killed,
-            Killed::Discard
+            KilledPolicy::Discard
         );
     }
 
     #[test]
-    fn flags_of_the_kernel() {
+    fn kernel_flags_are_parsed() {
         assert_eq!(
             parse("a:1 /m").expect("good").mount_flags,
             MountFlags::default()
@@ -549,11 +549,11 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_by_root_serves_all_and_one_by_a_user_its_user() {
+    fn allow_other_is_default_only_for_root() {
         let rights = |line: &str, is_root| {
             let args = parse(line).expect(line);
             (
-                args.serves_others(is_root),
+                args.allows_other_users(is_root),
                 args.checks_permissions(is_root),
             )
         };
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_tree_is_named_behind_the_addresses() {
+    fn subtree_follows_addresses() {
         for (line, source, meta, subtree) in [
             ("a:1,b:2:/ /m", "a:1,b:2:/", &["a:1", "b:2"][..], &[][..]),
             (
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_configuration_files_the_first_is_read() {
+    fn first_config_file_wins() {
         let dir = tempfile::tempdir().expect("tmp");
         let file = |name: &str, text: &str| {
             std::fs::write(dir.path().join(name), text).expect("write");
@@ -609,12 +609,12 @@ mod tests {
             format!("a:1 /m -o config={second}"),
         ] {
             let args = parse(&format!("--config={first} {rest}")).expect("the second is not read");
-            assert_eq!(args.cache.0, Duration::from_secs(7), "{rest}");
+            assert_eq!(args.attr_timeout.0, Duration::from_secs(7), "{rest}");
         }
     }
 
     #[test]
-    fn a_bad_log_filter_in_the_configuration_file_is_refused() {
+    fn invalid_log_filter_in_config_file_is_rejected() {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         std::fs::write(file.path(), "log = \"dfs_client=loud\"").expect("write");
         let refused = message(&format!("--config {} a:1 /m", file.path().display()));
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn usage_errors_name_the_argument() {
         assert!(message("a:1 /m -o ro,bogus=1").contains("bogus=1"));
         assert!(message("a:1 /m -o ro=1").contains("ro=1"));
         assert!(message("a:1 /m -o cache").contains("needs a value"));
@@ -636,14 +636,14 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_may_come_from_a_flag() {
+    fn meta_flag_replaces_source() {
         let args = parse("--meta c:3 /m").expect("good");
         assert_eq!(args.client.meta, ["c:3"]);
         assert_eq!(args.mountpoint(), PathBuf::from("/m"));
     }
 
     #[test]
-    fn the_command_is_well_formed() {
+    fn command_definition_is_valid() {
         Args::command().debug_assert();
     }
 }

@@ -28,22 +28,22 @@ const READY_BYTE: u8 = 0;
 const ROLE_VARIABLE: &str = "DFS_MOUNT_ROLE";
 const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_PLACE";
 /// Path of the running binary.
-pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
+pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
 
 /// The role of this process.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum ProcessRole {
     /// The process that the user started.
-    Starter,
+    Launcher,
     /// Supervises the mount at this path.
     Supervisor(PathBuf),
     /// Serves the mount at this path.
     Server(PathBuf),
 }
 
-impl Role {
+impl ProcessRole {
     /// Reads the role from the environment.
-    pub(crate) fn of_process() -> Self {
+    pub(crate) fn from_env() -> Self {
         let place = || {
             env::var_os(MOUNTPOINT_VARIABLE)
                 .map(PathBuf::from)
@@ -55,36 +55,36 @@ impl Role {
         {
             Some("supervisor") => Self::Supervisor(place()),
             Some("server") => Self::Server(place()),
-            Some(_) | None => Self::Starter,
+            Some(_) | None => Self::Launcher,
         }
     }
 }
 
 /// Sends the startup result from the supervisor to the launcher, over standard output.
-pub(crate) struct Report(());
+pub(crate) struct StartupReport(());
 
-impl Report {
-    pub(crate) fn of_process() -> Self {
+impl StartupReport {
+    pub(crate) fn new() -> Self {
         Self(())
     }
 
     /// Reports that the mount is ready.
     pub(crate) fn ready(self) -> io::Result<()> {
-        self.say(&[READY_BYTE])
+        self.send(&[READY_BYTE])
     }
 
     /// Reports why the mount failed.
     pub(crate) fn failed(self, error: &str) -> io::Result<()> {
-        self.say(error.as_bytes())
+        self.send(error.as_bytes())
     }
 
     /// Writes the message and closes standard output to terminate it.
-    fn say(self, words: &[u8]) -> io::Result<()> {
+    fn send(self, message: &[u8]) -> io::Result<()> {
         // The launcher may have been killed; the mount continues regardless.
         let _ = io::stdout()
-            .write_all(words)
+            .write_all(message)
             .and_then(|()| io::stdout().flush());
-        leave_terminal()
+        redirect_stdio()
     }
 }
 
@@ -95,7 +95,7 @@ impl Report {
 /// A system call fails.
 pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), String>> {
     let mut command = command(
-        Path::new(OWN_PROGRAM),
+        Path::new(OWN_BINARY),
         "dfs-supervisor",
         "supervisor",
         mountpoint,
@@ -103,14 +103,14 @@ pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), Str
     );
     command.stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    let word = child
+    let result = child
         .stdout
         .take()
-        .map_or_else(|| Err("cannot read the supervisor's output".to_owned()), wait);
-    if word.is_err() {
+        .map_or_else(|| Err("cannot read the supervisor's output".to_owned()), wait_for_startup);
+    if result.is_err() {
         child.wait()?;
     }
-    Ok(word)
+    Ok(result)
 }
 
 /// The arguments of this process with absolute paths, for a process that runs in `/`. [`server`] adds the configuration
@@ -156,7 +156,7 @@ fn with_path(flag: &str, path: &Path) -> OsString {
 /// Builds the command that starts the FUSE server for `mountpoint` with the configuration file
 /// `config`.
 pub(crate) fn server(
-    program: &Path,
+    binary: &Path,
     config: Option<&Path>,
     mountpoint: &Path,
     arguments: &[OsString],
@@ -167,17 +167,17 @@ pub(crate) fn server(
         .into_iter()
         .chain(arguments.iter().cloned())
         .collect();
-    command(program, "mount.dfs", "server", mountpoint, &arguments)
+    command(binary, "mount.dfs", "server", mountpoint, &arguments)
 }
 
 fn command(
-    program: &Path,
+    binary: &Path,
     name: &str,
     role: &str,
     mountpoint: &Path,
     arguments: &[OsString],
 ) -> Command {
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     command
         .arg0(name)
         .args(arguments)
@@ -190,24 +190,24 @@ fn command(
     command
 }
 
-fn wait(mut reading: impl Read) -> Result<(), String> {
-    let mut said = Vec::new();
+fn wait_for_startup(mut reader: impl Read) -> Result<(), String> {
+    let mut message = Vec::new();
     let mut byte = [0];
     loop {
-        match reading.read(&mut byte) {
-            Ok(1) if said.is_empty() && byte[0] == READY_BYTE => return Ok(()),
-            Ok(1) => said.push(byte[0]),
+        match reader.read(&mut byte) {
+            Ok(1) if message.is_empty() && byte[0] == READY_BYTE => return Ok(()),
+            Ok(1) => message.push(byte[0]),
             Ok(_) => break,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(_) => break,
         }
     }
-    if said.is_empty() {
+    if message.is_empty() {
         return Err(
             "the supervisor exited without reporting an error; run with -f to see its log".to_owned(),
         );
     }
-    Err(String::from_utf8_lossy(&said).into_owned())
+    Err(String::from_utf8_lossy(&message).into_owned())
 }
 
 /// Starts a new session without a controlling terminal, and changes to `/` so that no file system
@@ -215,7 +215,7 @@ fn wait(mut reading: impl Read) -> Result<(), String> {
 ///
 /// # Errors
 /// A system call fails.
-pub(crate) fn leave_session() -> io::Result<()> {
+pub(crate) fn new_session() -> io::Result<()> {
     // SAFETY: plain system call without pointers. It fails only if this process leads a process group, and then it
     // leads a session too.
     unsafe { libc::setsid() };
@@ -224,7 +224,7 @@ pub(crate) fn leave_session() -> io::Result<()> {
 
 /// Redirects the standard streams to `/dev/null`, which closes the terminal and the pipe to the
 /// launcher.
-fn leave_terminal() -> io::Result<()> {
+fn redirect_stdio() -> io::Result<()> {
     let null = OpenOptions::new()
         .read(true)
         .write(true)
@@ -242,22 +242,22 @@ fn leave_terminal() -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn heard(words: &[u8]) -> Result<(), String> {
-        let (reading, mut writing) = io::pipe().expect("pipe");
-        writing.write_all(words).expect("the pipe has space");
-        drop(writing);
-        wait(reading)
+    fn startup_result(message: &[u8]) -> Result<(), String> {
+        let (reader, mut writer) = io::pipe().expect("pipe");
+        writer.write_all(message).expect("the pipe has space");
+        drop(writer);
+        wait_for_startup(reader)
     }
 
     #[test]
-    fn the_starter_hears_success_errors_and_silence() {
-        assert_eq!(heard(&[READY_BYTE]), Ok(()));
-        assert_eq!(heard(b"no such cluster"), Err("no such cluster".to_owned()));
-        assert!(heard(b"").is_err_and(|error| error.contains("-f")));
+    fn launcher_receives_success_error_or_eof() {
+        assert_eq!(startup_result(&[READY_BYTE]), Ok(()));
+        assert_eq!(startup_result(b"no such cluster"), Err("no such cluster".to_owned()));
+        assert!(startup_result(b"").is_err_and(|error| error.contains("-f")));
     }
 
     #[test]
-    fn the_log_file_of_the_configuration_file_can_be_changed_by_an_upgrade() {
+    fn upgrade_rereads_log_file_from_config() {
         let file = tempfile::NamedTempFile::new().expect("tmp");
         let flags = |log_file: &str| {
             std::fs::write(file.path(), format!("log_file = {log_file:?}")).expect("write");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn relative_paths_start_where_the_command_was_typed() {
+    fn relative_paths_resolve_against_launch_directory() {
         let typed = env::current_dir().expect("directory");
         for line in [
             "-o ro,log_file=m.log,run_dir=run a:1 /m",
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_without_a_role_is_the_starter() {
-        assert_eq!(Role::of_process(), Role::Starter);
+    fn default_role_is_launcher() {
+        assert_eq!(ProcessRole::from_env(), ProcessRole::Launcher);
     }
 }

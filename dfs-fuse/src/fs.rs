@@ -5,24 +5,24 @@
 //! without checking whether it has cached the inode (`coherence`).
 
 pub(crate) mod backend;
-pub(crate) mod caller;
+pub(crate) mod procfs;
 pub(crate) mod cancellation;
-pub(crate) mod changers;
-pub(crate) mod coherence;
-mod df;
+pub(crate) mod dirty_owners;
+pub(crate) mod cache_lease;
+mod statfs;
 pub(crate) mod dir;
 pub(crate) mod error;
 pub(crate) mod file;
-pub(crate) mod follow;
+pub(crate) mod tail_follow;
 pub(crate) mod handles;
-pub(crate) mod handover;
+pub(crate) mod takeover;
 pub(crate) mod inode;
 pub(crate) mod locks;
-pub(crate) mod names;
-pub(crate) mod pages;
-mod publish;
+pub(crate) mod created_names;
+pub(crate) mod page_cache;
+mod commit;
 pub(crate) mod ranges;
-pub(crate) mod seen;
+pub(crate) mod readdir_cache;
 pub(crate) mod xattr;
 
 #[cfg(test)]
@@ -42,104 +42,104 @@ use futures::{StreamExt as _, stream};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use backend::{Backend, Outcome};
-use coherence::{Coherence, Mark, Reached};
-use df::Df;
+use backend::{Backend, ClientResult};
+use cache_lease::{CacheLease, ChangeSeq, OpenInodeSet};
+use statfs::StatfsCache;
 use error::Error;
-use follow::Version;
-use handles::Handles;
-use handover::HandoverLog;
+use tail_follow::ReadVersion;
+use handles::HandleTable;
+use takeover::CheckpointLog;
 use inode::{OpenInode, OpenInodes};
 use locks::LockOwners;
-use names::Names;
-use pages::Pages;
-pub(crate) use publish::save_regularly;
-use seen::Seen;
+use created_names::CreatedNames;
+use page_cache::PageCacheTracker;
+pub(crate) use commit::run_background_commits;
+use readdir_cache::ReaddirCache;
 
 /// Number of file versions whose partial or complete SHA-256 is cached. Each takes a few hundred
 /// bytes.
 const SHA256S_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// Number of files remembered to avoid logging a rejected write repeatedly.
-const REFUSED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+const LOGGED_REJECTIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// Maximum number of write leases acquired concurrently before an unlink or rename.
-const HOLDS_MAX: usize = 128;
+const LEASE_CONCURRENCY: usize = 128;
 /// How long rename waits to learn whether a replaced file that is open for writing has other links.
-const GONE_TIMEOUT: Duration = Duration::from_secs(1);
+const UNLINK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of a mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Options {
+pub(crate) struct MountOptions {
     /// The inode that is the root of the mount.
     pub(crate) root: InodeId,
     /// Whether modifications of committed files are rejected with EPERM.
     pub(crate) write_once: bool,
     /// Maximum staleness of cached names and attributes; zero disables caching.
-    pub(crate) cache_ttl: Duration,
+    pub(crate) attr_timeout: Duration,
     /// Whether data written by a killed process is committed.
     pub(crate) keeps_killed: bool,
 }
 
 /// Attributes, and how long the kernel may cache them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Found {
+pub(crate) struct AttrReply {
     pub(crate) attr: Attr,
     pub(crate) ttl: Duration,
 }
 
 /// Commit counters of this process.
 #[derive(Debug, Default)]
-pub(crate) struct Publications {
-    pub(crate) done: AtomicU64,
+pub(crate) struct CommitStats {
+    pub(crate) succeeded: AtomicU64,
     /// Commits that failed, so that an application got an error or data was lost.
     pub(crate) failed: AtomicU64,
 }
 
 /// A mounted file system.
-pub(crate) struct Fs<B: Backend> {
+pub(crate) struct FileSystem<B: Backend> {
     backend: Arc<B>,
-    options: Options,
-    coherence: Coherence,
-    handover_log: HandoverLog,
+    options: MountOptions,
+    cache: CacheLease,
+    checkpoint_log: CheckpointLog,
     inodes: OpenInodes<B>,
-    handles: Handles<file::Handle<B>>,
-    dirs: Handles<dir::DirStream>,
-    pages: Mutex<Pages>,
-    listed: Mutex<dir::Listed>,
-    seen: Mutex<Seen>,
+    handles: HandleTable<file::FileHandleState<B>>,
+    dirs: HandleTable<dir::DirStream>,
+    pages: Mutex<PageCacheTracker>,
+    cached_listings: Mutex<dir::CachedListings>,
+    readdir_cache: Mutex<ReaddirCache>,
     /// Names of files created on this mount that are not committed yet.
-    pending: Mutex<Names>,
+    uncommitted_names: Mutex<CreatedNames>,
     /// Names of files created on this mount that are still open for writing.
-    written: Mutex<Names>,
-    sha256s: Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<xattr::Hashed>>>>,
+    created_names: Mutex<CreatedNames>,
+    sha256s: Mutex<LruCache<FileId, Arc<tokio::sync::Mutex<xattr::PartialHash>>>>,
     /// Files for which a write rejected by `write_once` has been logged.
-    refused: Mutex<LruCache<InodeId, ()>>,
+    logged_rejections: Mutex<LruCache<InodeId, ()>>,
     lock_owners: Mutex<LockOwners>,
-    df: Df,
-    publications: Publications,
+    statfs_cache: StatfsCache,
+    commit_stats: CommitStats,
     /// Major and minor device number of the mount, once known.
     device: OnceLock<(u32, u32)>,
 }
 
-impl<B: Backend> Fs<B> {
-    pub(crate) fn new(backend: B, options: Options, handover_log: HandoverLog) -> Self {
+impl<B: Backend> FileSystem<B> {
+    pub(crate) fn new(backend: B, options: MountOptions, checkpoint_log: CheckpointLog) -> Self {
         Self {
             options,
-            coherence: Coherence::new(options.cache_ttl),
-            inodes: OpenInodes::new(handover_log.clone(), backend.clock()),
+            cache: CacheLease::new(options.attr_timeout),
+            inodes: OpenInodes::new(checkpoint_log.clone(), backend.clock()),
             backend: Arc::new(backend),
-            handover_log,
-            handles: Handles::new(),
-            dirs: Handles::new(),
-            pages: Mutex::new(Pages::new()),
-            listed: Mutex::new(dir::Listed::new()),
-            seen: Mutex::new(Seen::new()),
-            pending: Mutex::default(),
-            written: Mutex::default(),
+            checkpoint_log,
+            handles: HandleTable::new(),
+            dirs: HandleTable::new(),
+            pages: Mutex::new(PageCacheTracker::new()),
+            cached_listings: Mutex::new(dir::CachedListings::new()),
+            readdir_cache: Mutex::new(ReaddirCache::new()),
+            uncommitted_names: Mutex::default(),
+            created_names: Mutex::default(),
             sha256s: Mutex::new(LruCache::new(SHA256S_MAX)),
-            refused: Mutex::new(LruCache::new(REFUSED_MAX)),
+            logged_rejections: Mutex::new(LruCache::new(LOGGED_REJECTIONS_MAX)),
             lock_owners: Mutex::default(),
-            df: Df::default(),
-            publications: Publications::default(),
+            statfs_cache: StatfsCache::default(),
+            commit_stats: CommitStats::default(),
             device: OnceLock::new(),
         }
     }
@@ -150,19 +150,19 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Whether the process of the thread `pid` has another writable descriptor of a file of this mount.
-    fn holds_another(&self, pid: u32, ino: InodeId) -> bool {
+    fn has_other_writable_fd(&self, pid: u32, ino: InodeId) -> bool {
         self.device
             .get()
-            .is_some_and(|device| caller::holds_another(pid, *device, ino))
+            .is_some_and(|device| procfs::has_other_writable_fd(pid, *device, ino))
     }
 
     /// Commit counters of this process.
-    pub(crate) fn publications(&self) -> &Publications {
-        &self.publications
+    pub(crate) fn commit_stats(&self) -> &CommitStats {
+        &self.commit_stats
     }
 
     /// Returns `attr` with any uncommitted changes applied.
-    fn patched(&self, attr: Attr) -> Attr {
+    fn with_uncommitted(&self, attr: Attr) -> Attr {
         match self.inodes.get(attr.ino) {
             Some(inode) => inode.patch(attr).0,
             None => attr,
@@ -172,21 +172,21 @@ impl<B: Backend> Fs<B> {
     /// Computes the TTL of `attr`, which was requested at `seq`. It is zero while the inode has
     /// uncommitted changes or cached handles of another version, because the kernel keeps only one
     /// size per inode.
-    pub(crate) fn found(&self, mark: Mark, attr: Attr) -> Found {
+    pub(crate) fn attr_reply(&self, seq: ChangeSeq, attr: Attr) -> AttrReply {
         let (attr, has_writer) = match self.inodes.get(attr.ino) {
             Some(inode) => inode.patch(attr),
             None => (attr, false),
         };
         let mut pages = self.pages.lock();
-        pages.tell(attr.ino, attr.file_id.filter(|_| !has_writer));
-        let is_passing = has_writer || pages.is_mixed(attr.ino, attr.file_id);
+        pages.record_size_version(attr.ino, attr.file_id.filter(|_| !has_writer));
+        let is_volatile = has_writer || pages.is_mixed(attr.ino, attr.file_id);
         drop(pages);
-        let ttl = if is_passing {
+        let ttl = if is_volatile {
             Duration::ZERO
         } else {
-            self.coherence.ttl(mark, &[attr.ino])
+            self.cache.ttl(seq, &[attr.ino])
         };
-        Found { attr, ttl }
+        AttrReply { attr, ttl }
     }
 
     /// Maps a kernel inode number to a cluster inode. The kernel's inode 1 is the root of the
@@ -199,108 +199,108 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    pub(crate) fn coherence(&self) -> &Coherence {
-        &self.coherence
+    pub(crate) fn cache(&self) -> &CacheLease {
+        &self.cache
     }
 
     /// Inodes that the kernel can use without a lookup.
-    fn reached(&self) -> Reached {
+    fn open_inode_set(&self) -> OpenInodeSet {
         let mut dirs = self.dirs.map(dir::DirStream::ino);
         dirs.push(self.options.root);
-        Reached {
+        OpenInodeSet {
             files: self.inodes.all(),
             dirs,
         }
     }
 
     /// Drops the cache lease and invalidates the kernel's caches. Returns whether a lease was held.
-    pub(crate) fn lose_lease(&self) -> bool {
-        self.coherence.lose(&self.reached())
+    pub(crate) fn expire_lease(&self) -> bool {
+        self.cache.expire(&self.open_inode_set())
     }
 
     /// Invalidates the kernel's caches after an operation with an unknown outcome, which may still
     /// take effect later.
-    pub(crate) fn doubt(&self) {
-        self.coherence.doubt(&self.reached());
+    pub(crate) fn invalidate_all(&self) {
+        self.cache.invalidate_all(&self.open_inode_set());
     }
 
     /// Invalidates everything that the kernel cached under a previous server.
-    pub(crate) fn take_over_kernel(&self) {
-        self.coherence.take_over(&self.reached());
+    pub(crate) fn invalidate_after_takeover(&self) {
+        self.cache.take_over(&self.open_inode_set());
     }
 
-    pub(crate) async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Found, Error> {
-        if let Some(found) = self.seen(parent, name) {
+    pub(crate) async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<AttrReply, Error> {
+        if let Some(found) = self.take_cached_entry(parent, name) {
             return Ok(found);
         }
-        let mark = self.coherence.mark();
-        let attr = self.settled(parent, name).await?;
-        self.make_way(&attr).await;
-        Ok(self.found(mark, attr))
+        let seq = self.cache.change_seq();
+        let attr = self.lookup_stable(parent, name).await?;
+        self.sync_kernel_size(&attr).await;
+        Ok(self.attr_reply(seq, attr))
     }
 
     /// Looks up a name, retrying while it refers to a file left by a failed create. Such a file
     /// disappears within seconds once the cluster is reachable; until then it may hide a file that
     /// another mount committed under the same name.
-    async fn settled(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
-        let mut pause = Duration::from_millis(2);
+    async fn lookup_stable(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
+        let mut backoff = Duration::from_millis(2);
         loop {
             let attr = self.backend.lookup(parent, name).await?;
-            if !self.is_left_behind(&attr) {
+            if !self.is_failed_create(&attr) {
                 return Ok(attr);
             }
             cancellation::check()?;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(250));
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_millis(250));
         }
     }
 
     /// Whether a file was created by this client, was never committed, and is not open here: its
     /// create or its writer failed, or the create is still in progress. The state resolves as soon
     /// as the cluster is reachable.
-    fn is_left_behind(&self, attr: &Attr) -> bool {
+    fn is_failed_create(&self, attr: &Attr) -> bool {
         attr.kind == FileKind::File && attr.file_id.is_none() && self.inodes.get(attr.ino).is_none()
     }
 
     /// Runs `create`, which needs an unused name. If a file left by a failed create has the name,
     /// waits for it to disappear and retries once.
-    async fn occupy<T, F>(
+    async fn create_with_retry<T, F>(
         &self,
         parent: InodeId,
         name: &[u8],
-        act: impl Fn() -> F,
+        create: impl Fn() -> F,
     ) -> Result<T, Error>
     where
-        F: Future<Output = Outcome<T>>,
+        F: Future<Output = ClientResult<T>>,
     {
-        match act().await {
+        match create().await {
             Err(error) if error.code == ErrorCode::AlreadyExists => {}
             outcome => return Ok(outcome?),
         }
-        match self.settled(parent, name).await {
+        match self.lookup_stable(parent, name).await {
             Err(error) if !error.is_not_found() => Err(error),
             Ok(_) | Err(_) => {
                 cancellation::check()?;
-                Ok(act().await?)
+                Ok(create().await?)
             }
         }
     }
 
     /// Returns the attributes of an inode. With `handle`, the size is that of the version the
     /// handle reads.
-    pub(crate) async fn getattr(&self, ino: InodeId, handle: Option<u64>) -> Result<Found, Error> {
-        if let Some(found) = self.coherence.dir(ino) {
+    pub(crate) async fn getattr(&self, ino: InodeId, handle: Option<u64>) -> Result<AttrReply, Error> {
+        if let Some(found) = self.cache.cached_dir_attr(ino) {
             if ino == self.options.root {
-                self.know_root(&found.attr);
+                self.cache_root_attr(&found.attr);
             }
             return Ok(found);
         }
         if ino == self.options.root {
             return self.getattr_root().await;
         }
-        let mark = self.coherence.mark();
+        let seq = self.cache.change_seq();
         let open = self.inodes.get(ino);
-        let live_age_max = self.options.cache_ttl.min(Duration::from_secs(1));
+        let live_age_max = self.options.attr_timeout.min(Duration::from_secs(1));
         let attr = match open
             .as_ref()
             .and_then(|inode| inode.live_attr(live_age_max))
@@ -318,17 +318,17 @@ impl<B: Backend> Fs<B> {
                         .as_ref()
                         .is_some_and(|inode| inode.known_attr().is_none())
                     {
-                        self.claim(ino).await;
+                        self.reopen_inherited(ino).await;
                     }
                     let attr = open
                         .as_ref()
-                        .and_then(|inode| inode.orphan_attr())
+                        .and_then(|inode| inode.unlinked_attr())
                         .ok_or(error)?;
                     // No other mount can change an unlinked inode. Without a cached size, the
                     // kernel would send GETATTR before each read.
-                    let found = self.found(mark, attr);
+                    let found = self.attr_reply(seq, attr);
                     return Ok(match self.version_of(handle).await {
-                        Some(version) => self.of_version(found, &version).await,
+                        Some(version) => self.attr_for_version(found, &version).await,
                         None => found,
                     });
                 }
@@ -336,10 +336,10 @@ impl<B: Backend> Fs<B> {
             },
         };
         match self.version_of(handle).await {
-            Some(version) => Ok(self.of_version(self.found(mark, attr), &version).await),
+            Some(version) => Ok(self.attr_for_version(self.attr_reply(seq, attr), &version).await),
             None => {
-                self.make_way(&attr).await;
-                Ok(self.found(mark, attr))
+                self.sync_kernel_size(&attr).await;
+                Ok(self.attr_reply(seq, attr))
             }
         }
     }
@@ -347,7 +347,7 @@ impl<B: Backend> Fs<B> {
     /// Adjusts attributes for a reader of `version`. The kernel requests the size before each read,
     /// so this is where the reader advances to a newer version that only extends its own. Otherwise
     /// it keeps the size of its version.
-    async fn of_version(&self, mut found: Found, version: &Version<B::Reader>) -> Found {
+    async fn attr_for_version(&self, mut found: AttrReply, version: &ReadVersion<B::Reader>) -> AttrReply {
         let ino = found.attr.ino;
         let inode = self.inodes.get(ino);
         let appending = || {
@@ -358,7 +358,7 @@ impl<B: Backend> Fs<B> {
         if found.attr.size > version.size()
             && (found.attr.file_id != Some(version.id()) || appending().is_some())
         {
-            self.make_way(&found.attr).await;
+            self.sync_kernel_size(&found.attr).await;
             // A version that bypasses the page cache is not shared with other handles.
             self.follow(ino, version, found.attr.file_id).await;
         }
@@ -373,7 +373,7 @@ impl<B: Backend> Fs<B> {
             version.size()
         };
         if found.attr.size != size {
-            self.pages.lock().tell(ino, None);
+            self.pages.lock().record_size_version(ino, None);
             found.attr.size = size;
             found.ttl = Duration::ZERO;
         }
@@ -393,10 +393,10 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Whether attribute changes of a file are deferred to its first commit and so need no RPC.
-    pub(crate) fn postpones_attrs(&self, ino: InodeId) -> bool {
+    pub(crate) fn defers_attrs(&self, ino: InodeId) -> bool {
         self.inodes
             .get(ino)
-            .is_some_and(|inode| inode.is_unpublished_writer())
+            .is_some_and(|inode| inode.is_new_uncommitted())
     }
 
     /// Changes attributes and size. `handle` is set for ftruncate(2).
@@ -406,7 +406,7 @@ impl<B: Backend> Fs<B> {
         handle: Option<u64>,
         size: Option<u64>,
         change: SetAttr,
-    ) -> Result<Found, Error> {
+    ) -> Result<AttrReply, Error> {
         if let Some(size) = size {
             self.resize(ino, handle, size).await?;
         }
@@ -417,22 +417,22 @@ impl<B: Backend> Fs<B> {
         if let Some(inode) = &open
             && let Some(attr) = inode.defer(change).await
         {
-            return Ok(self.found(self.coherence.mark(), attr));
+            return Ok(self.attr_reply(self.cache.change_seq(), attr));
         }
-        let mark = self.coherence.mark();
+        let seq = self.cache.change_seq();
         match self.backend.setattr(ino, change).await.map_err(Error::from) {
             Ok(attr) => {
-                self.make_way(&attr).await;
-                let found = self.found(mark, attr.clone());
-                self.coherence.changed_here(ino);
+                self.sync_kernel_size(&attr).await;
+                let found = self.attr_reply(seq, attr.clone());
+                self.cache.record_local_change(ino);
                 if let Some(inode) = &open {
                     inode.refresh(&attr, change.mtime.is_some());
                 }
                 Ok(found)
             }
             Err(error) if error.is_not_found() => {
-                let attr = open.as_ref().and_then(|inode| inode.change_orphan(change));
-                Ok(Found {
+                let attr = open.as_ref().and_then(|inode| inode.setattr_unlinked(change));
+                Ok(AttrReply {
                     attr: attr.ok_or(error)?,
                     ttl: Duration::ZERO,
                 })
@@ -451,15 +451,15 @@ impl<B: Backend> Fs<B> {
         name: &[u8],
         mode: u32,
         owner: (u32, u32),
-    ) -> Result<Found, Error> {
-        let mark = self.coherence.mark();
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache.change_seq();
         let attr = self
-            .occupy(parent, name, || {
+            .create_with_retry(parent, name, || {
                 self.backend
                     .mkdir(parent, name, mode & 0o7777, owner.0, owner.1)
             })
             .await?;
-        Ok(self.made(mark, parent, attr))
+        Ok(self.entry_created(seq, parent, attr))
     }
 
     pub(crate) async fn symlink(
@@ -468,14 +468,14 @@ impl<B: Backend> Fs<B> {
         name: &[u8],
         target: &[u8],
         owner: (u32, u32),
-    ) -> Result<Found, Error> {
-        let mark = self.coherence.mark();
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache.change_seq();
         let attr = self
-            .occupy(parent, name, || {
+            .create_with_retry(parent, name, || {
                 self.backend.symlink(parent, name, target, owner.0, owner.1)
             })
             .await?;
-        Ok(self.made(mark, parent, attr))
+        Ok(self.entry_created(seq, parent, attr))
     }
 
     /// Creates a pipe, socket, device or empty file.
@@ -484,18 +484,18 @@ impl<B: Backend> Fs<B> {
         parent: InodeId,
         name: &[u8],
         node: NewNode,
-    ) -> Result<Found, Error> {
-        let mark = self.coherence.mark();
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache.change_seq();
         let attr = self
-            .occupy(parent, name, || self.backend.mknod(parent, name, node))
+            .create_with_retry(parent, name, || self.backend.mknod(parent, name, node))
             .await?;
-        Ok(self.made(mark, parent, attr))
+        Ok(self.entry_created(seq, parent, attr))
     }
 
     /// Records a new entry in `parent` and builds the reply.
-    fn made(&self, mark: Mark, parent: InodeId, attr: Attr) -> Found {
-        self.coherence.changed_here(parent);
-        self.found(mark, attr)
+    fn entry_created(&self, seq: ChangeSeq, parent: InodeId, attr: Attr) -> AttrReply {
+        self.cache.record_local_change(parent);
+        self.attr_reply(seq, attr)
     }
 
     /// Adds a hard link.
@@ -504,64 +504,64 @@ impl<B: Backend> Fs<B> {
         ino: InodeId,
         parent: InodeId,
         name: &[u8],
-    ) -> Result<Found, Error> {
-        let mark = self.coherence.mark();
+    ) -> Result<AttrReply, Error> {
+        let seq = self.cache.change_seq();
         let attr = self
-            .occupy(parent, name, || self.backend.link(ino, parent, name))
+            .create_with_retry(parent, name, || self.backend.link(ino, parent, name))
             .await?;
         // The mount does not track the names of files with several links.
-        self.inodes.distrust();
-        self.written.lock().settle(ino);
+        self.inodes.expire_attrs();
+        self.created_names.lock().remove_inode(ino);
         if let Some(inode) = self.inodes.get(ino) {
-            inode.lost_name(false);
+            inode.on_name_lost(false);
         }
-        self.make_way(&attr).await;
-        let found = self.made(mark, parent, attr);
-        self.coherence.changed_here(ino);
+        self.sync_kernel_size(&attr).await;
+        let found = self.entry_created(seq, parent, attr);
+        self.cache.record_local_change(ino);
         Ok(found)
     }
 
     /// Acquires write leases before a name is removed, because it may be the last name of a file
     /// that is open for writing here, and the cluster keeps an unlinked file only while it has a
     /// write lease. There may be thousands of such files, so the leases are acquired concurrently.
-    async fn hold_written(&self) {
+    async fn lease_open_files(&self) {
         let hold = |inode: Arc<OpenInode<B>>| async move {
             // An error must not fail the removal. The file's next write reports it.
-            match inode.hold(&*self.backend).await {
+            match inode.acquire_lease(&*self.backend).await {
                 Ok(()) => {}
                 // Another mount has removed the file, so later removals can skip it.
-                Err(error) if error.is_not_found() => inode.lost_name(true),
+                Err(error) if error.is_not_found() => inode.on_name_lost(true),
                 Err(error) => {
                     tracing::debug!(ino = inode.ino.0, %error, "cannot acquire the write lease of an open file")
                 }
             }
         };
-        stream::iter(self.inodes.unheld())
-            .for_each_concurrent(HOLDS_MAX, hold)
+        stream::iter(self.inodes.needing_lease())
+            .for_each_concurrent(LEASE_CONCURRENCY, hold)
             .await;
     }
 
     pub(crate) async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
-        self.hold_written().await;
+        self.lease_open_files().await;
         cancellation::check()?;
-        let mark = self.coherence.mark();
+        let seq = self.cache.change_seq();
         let (left, dir) = self.backend.unlink(parent, name).await?;
-        self.coherence.dir_changed_here(parent, Some(mark), dir);
-        self.unsee(parent, name);
-        self.inodes.distrust();
-        self.pending.lock().remove(parent, name);
-        self.written.lock().remove(parent, name);
+        self.cache.record_local_dir_change(parent, Some(seq), dir);
+        self.evict_entry(parent, name);
+        self.inodes.expire_attrs();
+        self.uncommitted_names.lock().remove(parent, name);
+        self.created_names.lock().remove(parent, name);
         if let Some(inode) = self.inodes.get(left.ino) {
-            inode.lost_name(left.nlink == 0);
+            inode.on_name_lost(left.nlink == 0);
         }
         Ok(())
     }
 
     pub(crate) async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), Error> {
         self.backend.rmdir(parent, name).await?;
-        self.coherence.changed_here(parent);
-        self.coherence.dir_moved_here();
-        self.unsee(parent, name);
+        self.cache.record_local_change(parent);
+        self.cache.record_local_dir_move();
+        self.evict_entry(parent, name);
         Ok(())
     }
 
@@ -572,39 +572,39 @@ impl<B: Backend> Fs<B> {
         flags: RenameFlags,
     ) -> Result<(), Error> {
         if !flags.no_replace && !flags.exchange {
-            self.hold_written().await;
+            self.lease_open_files().await;
             cancellation::check()?;
         }
-        self.occupy(to.0, to.1, || {
+        self.create_with_retry(to.0, to.1, || {
             self.backend.rename(from.0, from.1, to.0, to.1, flags)
         })
         .await?;
         for (dir, name) in [from, to] {
-            self.coherence.changed_here(dir);
-            self.unsee(dir, name);
+            self.cache.record_local_change(dir);
+            self.evict_entry(dir, name);
         }
-        self.coherence.dir_moved_here();
-        self.coherence.renamed_here(to.0, to.1);
+        self.cache.record_local_dir_move();
+        self.cache.record_local_rename(to.0, to.1);
         if flags.exchange {
-            self.coherence.renamed_here(from.0, from.1);
+            self.cache.record_local_rename(from.0, from.1);
         }
-        self.inodes.distrust();
-        self.pending.lock().rename(from, to, flags.exchange);
-        let replaced = self.written.lock().rename(from, to, flags.exchange);
-        self.lost_name(replaced).await;
+        self.inodes.expire_attrs();
+        self.uncommitted_names.lock().rename(from, to, flags.exchange);
+        let replaced = self.created_names.lock().rename(from, to, flags.exchange);
+        self.on_name_lost(replaced).await;
         Ok(())
     }
 
     /// Handles the loss of the name by which this mount knows `ino`. Another mount may have renamed
     /// the file, so only the cluster knows whether a link remains. If none does, nothing needs to
     /// be committed.
-    async fn lost_name(&self, ino: Option<InodeId>) {
+    async fn on_name_lost(&self, ino: Option<InodeId>) {
         if let Some(inode) = ino.and_then(|ino| self.inodes.get(ino)) {
-            inode.lost_name(false);
+            inode.on_name_lost(false);
             // On timeout, the next commit finds out.
-            let answer = tokio::time::timeout(GONE_TIMEOUT, self.is_gone(inode.ino)).await;
-            if matches!(answer, Ok(Ok(true))) {
-                inode.lost_name(true);
+            let response = tokio::time::timeout(UNLINK_CHECK_TIMEOUT, self.is_unlinked(inode.ino)).await;
+            if matches!(response, Ok(Ok(true))) {
+                inode.on_name_lost(true);
             }
         }
     }

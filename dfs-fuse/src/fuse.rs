@@ -5,12 +5,12 @@
 //! the request thread and moves to the runtime only if it is pending. Every request has a deadline
 //! and is cancelled when the calling process is killed (see `inflight`).
 
-mod answer;
+mod dispatch;
 mod convert;
-mod flights;
-mod gate;
-mod kernel;
-mod lease;
+mod inflight;
+mod quiesce;
+mod notify;
+mod lease_renewal;
 mod locks;
 mod operation;
 
@@ -32,21 +32,21 @@ use fuser::{
     ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
-pub(crate) use answer::{Adapter, Counters};
-use flights::Asked;
-pub(crate) use flights::{Flights, TRANSFER_TIME_FACTOR, Waiting};
-pub(crate) use gate::Gate;
-pub(crate) use kernel::{Kernel, notification};
-pub(crate) use lease::keep as keep_lease;
+pub(crate) use dispatch::{FuseAdapter, RequestStats};
+use inflight::RequestContext;
+pub(crate) use inflight::{InflightRequests, TRANSFER_TIME_FACTOR, BlockedRequest};
+pub(crate) use quiesce::QuiesceGate;
+pub(crate) use notify::{KernelNotifier, notification};
+pub(crate) use lease_renewal::renew_lease as keep_lease;
 use operation::Operation;
 
 use crate::fs::{
-    Found,
+    AttrReply,
     error::Error,
-    file::{OpenMode, Opened, WriteOffset},
-    pages::Caching,
-    ranges::Allocate,
-    xattr::{SetMode, is_kept},
+    file::{OpenMode, OpenReply, WriteOffset},
+    page_cache::CacheMode,
+    ranges::FallocateMode,
+    xattr::{XattrSetMode, is_stored_xattr},
 };
 
 /// Maximum size of a write request, bytes. Larger requests gain nothing; the kernel's default of
@@ -69,7 +69,7 @@ fn name(name: &OsStr) -> Vec<u8> {
 /// Maps ENOENT to ESTALE for operations on an inode. The name may refer to a new inode by now, for
 /// example after an editor on another mount saved the file. ESTALE makes the kernel repeat the
 /// lookup, whereas ENOENT would be returned to the application.
-fn of_inode(errno: Errno) -> Errno {
+fn stale_if_missing(errno: Errno) -> Errno {
     if errno.code() == libc::ENOENT {
         Errno::ESTALE
     } else {
@@ -77,7 +77,7 @@ fn of_inode(errno: Errno) -> Errno {
     }
 }
 
-impl Filesystem for Adapter {
+impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Not enabled: SETXATTR_EXT and HANDLE_KILLPRIV_V2, which fuser 0.18 handles incorrectly,
         // and WRITEBACK_CACHE, which would hide write errors from applications.
@@ -123,32 +123,32 @@ impl Filesystem for Adapter {
     fn lookup(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEntry) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        if let Some(found) = fs.seen(fs.inode(parent.0), &entry) {
-            return self.answer(
-                Asked::new(Operation::Lookup, parent, req),
+        if let Some(found) = fs.take_cached_entry(fs.inode(parent.0), &entry) {
+            return self.run_inline(
+                RequestContext::new(Operation::Lookup, parent, req),
                 async { Ok(found) },
                 move |outcome| match outcome {
-                    Ok(found) => answer::reply_entry(&fs, &found, reply),
+                    Ok(found) => dispatch::reply_entry(&fs, &found, reply),
                     Err(errno) => reply.error(errno),
                 },
             );
         }
         let work = async move {
             let dir = fs.inode(parent.0);
-            let mark = fs.coherence().mark();
+            let seq = fs.cache().change_seq();
             match fs.lookup(dir, &entry).await {
                 Err(error)
-                    if error.errno() == libc::ENOENT && fs.coherence().negative_ttl().is_some() =>
+                    if error.errno() == libc::ENOENT && fs.cache().negative_ttl().is_some() =>
                 {
                     Ok(None)
                 }
                 found => found
-                    .map(|found| Some((found, fs.coherence().has_name_changed(mark, dir, &entry)))),
+                    .map(|found| Some((found, fs.cache().has_name_changed(seq, dir, &entry)))),
             }
         };
         let fs = Arc::clone(&self.fs);
-        self.ask(
-            Asked::new(Operation::Lookup, parent, req),
+        self.spawn(
+            RequestContext::new(Operation::Lookup, parent, req),
             work,
             move |outcome| match outcome {
                 // Another mount changed the name during the request, and the invalidation has
@@ -157,20 +157,20 @@ impl Filesystem for Adapter {
                     let attr = convert::attr(&found.attr);
                     reply.entry_with_ttls(&Duration::ZERO, &Duration::ZERO, &attr, Generation(0));
                 }
-                Ok(Some((found, false))) => answer::reply_entry(&fs, &found, reply),
+                Ok(Some((found, false))) => dispatch::reply_entry(&fs, &found, reply),
                 // Inode 0 is a cacheable negative entry.
-                Ok(None) => match fs.coherence().negative_ttl() {
+                Ok(None) => match fs.cache().negative_ttl() {
                     Some(ttl) => reply.entry_with_ttls(
                         &Duration::ZERO,
                         &ttl,
-                        &convert::nothing(),
+                        &convert::negative_attr(),
                         Generation(0),
                     ),
                     None => reply.error(Errno::ENOENT),
                 },
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
                 // submounts.
-                Err(errno) if errno.code() == libc::EIO && fs.coherence().is_built_on() => {
+                Err(errno) if errno.code() == libc::EIO && fs.cache().has_submounts() => {
                     reply.error(Errno::ENOMEM)
                 }
                 Err(errno) => reply.error(errno),
@@ -183,10 +183,10 @@ impl Filesystem for Adapter {
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.getattr(fs.inode(ino.0), fh.map(|fh| fh.0)).await };
-        self.answer(
-            Asked::new(Operation::Getattr, ino, req),
+        self.run_inline(
+            RequestContext::new(Operation::Getattr, ino, req),
             work,
-            answer::reply_attr(reply),
+            dispatch::reply_attr(reply),
         );
     }
 
@@ -217,30 +217,30 @@ impl Filesystem for Adapter {
         };
         let fs = Arc::clone(&self.fs);
         if let Some(fh) = fh.filter(|_| size.is_some()) {
-            fs.note_changer(fh.0, locks::process(req, None));
+            fs.record_writer(fh.0, locks::process(req, None));
         }
-        let is_postponed = size.is_none() && fs.postpones_attrs(fs.inode(ino.0));
+        let is_deferred = size.is_none() && fs.defers_attrs(fs.inode(ino.0));
         let work = async move {
             fs.setattr(fs.inode(ino.0), fh.map(|fh| fh.0), size, change)
                 .await
         };
-        let asked = Asked::new(Operation::Setattr, ino, req);
-        let reply = answer::reply_attr(reply);
-        if is_postponed {
-            self.answer(asked, work, reply)
+        let request = RequestContext::new(Operation::Setattr, ino, req);
+        let reply = dispatch::reply_attr(reply);
+        if is_deferred {
+            self.run_inline(request, work, reply)
         } else {
-            self.ask(asked, work, reply)
+            self.spawn(request, work, reply)
         }
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = Arc::clone(&self.fs);
-        self.ask(
-            Asked::new(Operation::Readlink, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Readlink, ino, req),
             async move { fs.readlink(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(target) => reply.data(&target),
-                Err(errno) => reply.error(of_inode(errno)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -262,7 +262,7 @@ impl Filesystem for Adapter {
         let gid = req.gid();
         let work = async move {
             let kind =
-                kind.ok_or_else(|| Error::refused(libc::EINVAL, "unknown file type"))?;
+                kind.ok_or_else(|| Error::rejected(libc::EINVAL, "unknown file type"))?;
             fs.mknod(
                 fs.inode(parent.0),
                 &entry,
@@ -276,7 +276,7 @@ impl Filesystem for Adapter {
             )
             .await
         };
-        self.entry(Asked::new(Operation::Mknod, parent, req), work, reply);
+        self.spawn_entry(RequestContext::new(Operation::Mknod, parent, req), work, reply);
     }
 
     fn mkdir(
@@ -291,8 +291,8 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let owner = (req.uid(), req.gid());
-        self.entry(
-            Asked::new(Operation::Mkdir, parent, req),
+        self.spawn_entry(
+            RequestContext::new(Operation::Mkdir, parent, req),
             async move { fs.mkdir(fs.inode(parent.0), &entry, mode, owner).await },
             reply,
         );
@@ -301,8 +301,8 @@ impl Filesystem for Adapter {
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.empty(
-            Asked::new(Operation::Unlink, parent, req),
+        self.spawn_empty(
+            RequestContext::new(Operation::Unlink, parent, req),
             async move { fs.unlink(fs.inode(parent.0), &entry).await },
             reply,
         );
@@ -311,8 +311,8 @@ impl Filesystem for Adapter {
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        self.empty(
-            Asked::new(Operation::Rmdir, parent, req),
+        self.spawn_empty(
+            RequestContext::new(Operation::Rmdir, parent, req),
             async move { fs.rmdir(fs.inode(parent.0), &entry).await },
             reply,
         );
@@ -330,8 +330,8 @@ impl Filesystem for Adapter {
         let link = name(link);
         let owner = (req.uid(), req.gid());
         let target = name(target.as_os_str());
-        self.entry(
-            Asked::new(Operation::Symlink, parent, req),
+        self.spawn_entry(
+            RequestContext::new(Operation::Symlink, parent, req),
             async move { fs.symlink(fs.inode(parent.0), &link, &target, owner).await },
             reply,
         );
@@ -352,7 +352,7 @@ impl Filesystem for Adapter {
         let to = name(newname);
         let work = async move {
             if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
-                return Err(Error::refused(
+                return Err(Error::rejected(
                     libc::EINVAL,
                     "RENAME_WHITEOUT is not supported",
                 ));
@@ -368,7 +368,7 @@ impl Filesystem for Adapter {
             )
             .await
         };
-        self.empty(Asked::new(Operation::Rename, parent, req), work, reply);
+        self.spawn_empty(RequestContext::new(Operation::Rename, parent, req), work, reply);
     }
 
     fn link(
@@ -386,12 +386,12 @@ impl Filesystem for Adapter {
                 .await
         };
         let fs = Arc::clone(&self.fs);
-        self.ask(
-            Asked::new(Operation::Link, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Link, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(found) => answer::reply_entry(&fs, &found, reply),
-                Err(errno) => reply.error(of_inode(errno)),
+                Ok(found) => dispatch::reply_entry(&fs, &found, reply),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -400,23 +400,23 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let mode = OpenMode::from_flags(flags.0, req.pid());
         let work = async move { fs.open(fs.inode(ino.0), mode).await };
-        let back = Arc::clone(&self.fs);
+        let cleanup_fs = Arc::clone(&self.fs);
         let opener = Arc::clone(&self.fs);
-        let give_back = move |opened: Opened| async move { back.unclaimed(opened.handle).await };
-        self.ask_for(
-            Asked::new(Operation::Open, ino, req),
+        let cleanup = move |opened: OpenReply| async move { cleanup_fs.release_orphan_handle(opened.handle).await };
+        self.spawn_with_cleanup(
+            RequestContext::new(Operation::Open, ino, req),
             work,
-            give_back,
+            cleanup,
             move |outcome| match outcome {
                 Ok(opened) => {
                     // The kernel may still cache the size of an older version, which would cut
                     // reads short.
-                    if opened.caching != Caching::Keep && !opened.is_size_told {
-                        opener.coherence().forget_attr(opener.inode(ino.0));
+                    if opened.caching != CacheMode::Keep && !opened.is_size_current {
+                        opener.cache().invalidate_attr(opener.inode(ino.0));
                     }
                     reply.opened(FileHandle(opened.handle), convert::fopen_flags(opened));
                 }
-                Err(errno) => reply.error(of_inode(errno)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -436,25 +436,25 @@ impl Filesystem for Adapter {
         let owner = (req.uid(), req.gid());
         let open = OpenMode::from_flags(flags, req.pid());
         let work = async move {
-            let mark = fs.coherence().mark();
+            let seq = fs.cache().change_seq();
             let (attr, opened) = fs
                 .create(fs.inode(parent.0), &entry, mode, owner, open)
                 .await?;
-            let mut found = fs.found(mark, attr);
+            let mut found = fs.attr_reply(seq, attr);
             if found.attr.file_id.is_none() {
-                found.ttl = found.ttl.max(CREATED_TTL.min(fs.coherence().bound()));
+                found.ttl = found.ttl.max(CREATED_TTL.min(fs.cache().attr_timeout()));
             }
-            Ok::<(Found, Opened), Error>((found, opened))
+            Ok::<(AttrReply, OpenReply), Error>((found, opened))
         };
         // This reply has a single TTL for the name and the attributes. Attributes of a file that is
         // being written must not be cached longer.
-        let back = Arc::clone(&self.fs);
-        let give_back =
-            move |(_, opened): (Found, Opened)| async move { back.unclaimed(opened.handle).await };
-        self.ask_for(
-            Asked::new(Operation::Create, parent, req),
+        let cleanup_fs = Arc::clone(&self.fs);
+        let cleanup =
+            move |(_, opened): (AttrReply, OpenReply)| async move { cleanup_fs.release_orphan_handle(opened.handle).await };
+        self.spawn_with_cleanup(
+            RequestContext::new(Operation::Create, parent, req),
             work,
-            give_back,
+            cleanup,
             |outcome| match outcome {
                 Ok((found, opened)) => reply.created(
                     &found.ttl,
@@ -493,12 +493,12 @@ impl Filesystem for Adapter {
                 fs.read(fh.0, offset, size).await
             }
         };
-        let counters = Arc::clone(&self.counters);
-        self.answer(
-            Asked::new(Operation::Read, ino, req),
+        let stats = Arc::clone(&self.stats);
+        self.run_inline(
+            RequestContext::new(Operation::Read, ino, req),
             work,
             move |outcome| match outcome {
-                Ok(pieces) => counters.reply_data(&pieces, reply),
+                Ok(pieces) => stats.reply_data(&pieces, reply),
                 Err(errno) => reply.error(errno),
             },
         );
@@ -519,26 +519,26 @@ impl Filesystem for Adapter {
         let length = u32::try_from(data.len()).expect("the kernel sends at most WRITE_BYTES_MAX");
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         if !from_cache {
-            self.fs.note_changer(fh.0, locks::process(req, lock_owner));
+            self.fs.record_writer(fh.0, locks::process(req, lock_owner));
         }
         // A write by anyone but root clears the set-user-ID and set-group-ID bits.
         let drops_bits =
-            write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.is_plain(fh.0);
+            write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && !self.fs.has_no_set_id(fh.0);
         // `flags` are the descriptor's current flags, which may differ from those at open.
         // Write-back from a memory mapping always has a valid offset.
-        let place = match flags.0 & libc::O_APPEND != 0 {
+        let position = match flags.0 & libc::O_APPEND != 0 {
             _ if from_cache => WriteOffset::Mapped(offset),
             true => WriteOffset::End,
             false => WriteOffset::At(offset),
         };
         // The fast path copies directly from the request buffer and nearly always succeeds. A write
         // that would block restarts with its own copy of the data, which is idempotent.
-        let work = self.fs.write_at_once(fh.0, place, data);
+        let work = self.fs.try_write(fh.0, position, data);
         // With O_DSYNC (implied by O_SYNC) a write must be durable when it returns. For direct I/O
         // the kernel leaves this to the file system.
         let is_synced = flags.0 & libc::O_DSYNC != 0 && !from_cache;
-        let asked = Asked::new(
-            if place == WriteOffset::End {
+        let request = RequestContext::new(
+            if position == WriteOffset::End {
                 Operation::Append
             } else {
                 Operation::Write
@@ -546,38 +546,38 @@ impl Filesystem for Adapter {
             ino,
             req,
         );
-        self.doubt_write(asked, fh.0, place);
-        match self.at_once(asked, async {
-            if drops_bits || is_synced || asked.is_resent {
+        self.fail_unsafe_replay(request, fh.0, position);
+        match self.try_fast_path(request, async {
+            if drops_bits || is_synced || request.is_resent {
                 None
             } else {
                 work.await
             }
         }) {
-            Some((outcome, inside)) => {
+            Some((outcome, guard)) => {
                 match outcome {
-                    Ok(()) => self.counters.reply_written(length, reply),
+                    Ok(()) => self.stats.reply_written(length, reply),
                     Err(errno) => reply.error(errno),
                 }
-                drop(inside);
+                drop(guard);
             }
             None => {
                 let fs = Arc::clone(&self.fs);
-                let counters = Arc::clone(&self.counters);
+                let stats = Arc::clone(&self.stats);
                 let data = data.to_vec();
                 let work = async move {
-                    if drops_bits && fs.drop_set_id(fh.0, place).await? {
-                        fs.coherence().attr_changed_here(fs.inode(ino.0));
+                    if drops_bits && fs.clear_set_id(fh.0, position).await? {
+                        fs.cache().record_and_invalidate_attr(fs.inode(ino.0));
                     }
-                    fs.write(fh.0, place, &data).await?;
+                    fs.write(fh.0, position, &data).await?;
                     if is_synced {
                         fs.fsync(fh.0).await
                     } else {
                         Ok(())
                     }
                 };
-                self.ask(asked, work, move |outcome| match outcome {
-                    Ok(()) => counters.reply_written(length, reply),
+                self.spawn(request, work, move |outcome| match outcome {
+                    Ok(()) => stats.reply_written(length, reply),
                     Err(errno) => reply.error(errno),
                 });
             }
@@ -600,8 +600,8 @@ impl Filesystem for Adapter {
             fs.unlock_records(fs.inode(ino.0), lock_owner.0).await;
             flushed
         };
-        self.answer(
-            Asked::new(Operation::Flush, ino, req),
+        self.run_inline(
+            RequestContext::new(Operation::Flush, ino, req),
             work,
             |outcome| match outcome {
                 Ok(()) => reply.ok(),
@@ -623,7 +623,7 @@ impl Filesystem for Adapter {
         reply: ReplyLock,
     ) {
         // Only fcntl(2) can query for a conflicting lock; flock(2) cannot.
-        let range = locks::Range {
+        let range = locks::LockRange {
             start,
             end,
             typ,
@@ -632,8 +632,8 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let request = range.request(LockClass::Record, lock_owner);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
-        self.ask(
-            Asked::new(Operation::Getlk, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Getlk, ino, req),
             work,
             move |outcome| match outcome {
                 Ok(Some(found)) => {
@@ -661,7 +661,7 @@ impl Filesystem for Adapter {
         self.set_lock(
             req,
             (ino, fh, lock_owner),
-            locks::Range {
+            locks::LockRange {
                 start,
                 end,
                 typ,
@@ -681,8 +681,8 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        self.empty(
-            Asked::new(Operation::Fsync, ino, req),
+        self.spawn_empty(
+            RequestContext::new(Operation::Fsync, ino, req),
             async move { fs.fsync(fh.0).await },
             reply,
         );
@@ -704,8 +704,8 @@ impl Filesystem for Adapter {
             fs.release(fh.0).await;
             Ok(())
         };
-        self.answer(
-            Asked::new(Operation::Release, ino, req),
+        self.run_inline(
+            RequestContext::new(Operation::Release, ino, req),
             work,
             |outcome| match outcome {
                 Ok(()) => reply.ok(),
@@ -746,11 +746,11 @@ impl Filesystem for Adapter {
                 .await;
             Ok((outcome, reply))
         };
-        let counters = Arc::clone(&self.counters);
-        let asked = Asked::new(Operation::Readdir, ino, req);
-        self.answer(asked, work, move |outcome| match outcome {
+        let stats = Arc::clone(&self.stats);
+        let request = RequestContext::new(Operation::Readdir, ino, req);
+        self.run_inline(request, work, move |outcome| match outcome {
             Ok((Ok(()), reply)) => reply.ok(),
-            Ok((Err(error), reply)) => reply.error(counters.errno(asked, &error)),
+            Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
             // After a timeout the future still owns the reply, which sends EIO when dropped.
             Err(_) => {}
         });
@@ -786,11 +786,11 @@ impl Filesystem for Adapter {
                 .await;
             Ok((outcome, reply))
         };
-        let counters = Arc::clone(&self.counters);
-        let asked = Asked::new(Operation::Readdirplus, ino, req);
-        self.answer(asked, work, move |outcome| match outcome {
+        let stats = Arc::clone(&self.stats);
+        let request = RequestContext::new(Operation::Readdirplus, ino, req);
+        self.run_inline(request, work, move |outcome| match outcome {
             Ok((Ok(()), reply)) => reply.ok(),
-            Ok((Err(error), reply)) => reply.error(counters.errno(asked, &error)),
+            Ok((Err(error), reply)) => reply.error(stats.errno(request, &error)),
             Err(_) => {}
         });
     }
@@ -821,8 +821,8 @@ impl Filesystem for Adapter {
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = Arc::clone(&self.fs);
-        self.ask(
-            Asked::new(Operation::Statfs, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Statfs, ino, req),
             async move { Ok(fs.statfs().await) },
             |outcome| match outcome {
                 Ok(space) => convert::reply_statfs(&space, reply),
@@ -844,17 +844,17 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let value = value.to_vec();
-        let mode = SetMode {
+        let mode = XattrSetMode {
             create: flags & libc::XATTR_CREATE != 0,
             replace: flags & libc::XATTR_REPLACE != 0,
         };
         let work = async move { fs.setxattr(fs.inode(ino.0), &key, &value, mode).await };
-        self.ask(
-            Asked::new(Operation::Setxattr, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Setxattr, ino, req),
             work,
             |outcome| match outcome {
                 Ok(()) => reply.ok(),
-                Err(errno) => reply.error(of_inode(errno)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -862,16 +862,16 @@ impl Filesystem for Adapter {
     fn getxattr(&self, req: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
-        let is_kept = is_kept(&key);
+        let is_stored = is_stored_xattr(&key);
         let work = async move { fs.getxattr(fs.inode(ino.0), &key).await };
-        let asked = Asked::new(Operation::Getxattr, ino, req);
-        let reply = answer::reply_xattr(size, reply);
+        let request = RequestContext::new(Operation::Getxattr, ino, req);
+        let reply = dispatch::reply_xattr(size, reply);
         // The kernel frequently requests unsupported attributes on its own; those are answered
         // inline.
-        if is_kept {
-            self.ask(asked, work, reply)
+        if is_stored {
+            self.spawn(request, work, reply)
         } else {
-            self.answer(asked, work, reply)
+            self.run_inline(request, work, reply)
         }
     }
 
@@ -879,10 +879,10 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let is_root = req.uid() == 0;
         let work = async move { fs.listxattr(fs.inode(ino.0), is_root).await };
-        self.ask(
-            Asked::new(Operation::Listxattr, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Listxattr, ino, req),
             work,
-            answer::reply_xattr(size, reply),
+            dispatch::reply_xattr(size, reply),
         );
     }
 
@@ -890,12 +890,12 @@ impl Filesystem for Adapter {
         let fs = Arc::clone(&self.fs);
         let key = name(key);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
-        self.ask(
-            Asked::new(Operation::Removexattr, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Removexattr, ino, req),
             work,
             |outcome| match outcome {
                 Ok(()) => reply.ok(),
-                Err(errno) => reply.error(of_inode(errno)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -914,15 +914,15 @@ impl Filesystem for Adapter {
             if may_execute {
                 Ok(())
             } else {
-                Err(Error::refused(libc::EACCES, "the file has no execute permission"))
+                Err(Error::rejected(libc::EACCES, "the file has no execute permission"))
             }
         };
-        self.ask(
-            Asked::new(Operation::Access, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Access, ino, req),
             work,
             move |outcome| match outcome {
                 Ok(()) => reply.ok(),
-                Err(errno) => reply.error(of_inode(errno)),
+                Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
     }
@@ -938,17 +938,17 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.note_changer(fh.0, locks::process(req, None));
+        fs.record_writer(fh.0, locks::process(req, None));
         let work = async move {
-            let what = Allocate::from_mode(mode).ok_or_else(|| {
-                Error::refused(
+            let what = FallocateMode::from_mode(mode).ok_or_else(|| {
+                Error::rejected(
                     libc::EOPNOTSUPP,
                     "unsupported fallocate mode",
                 )
             })?;
             fs.allocate(fh.0, offset, length, what).await
         };
-        self.empty(Asked::new(Operation::Fallocate, ino, req), work, reply);
+        self.spawn_empty(RequestContext::new(Operation::Fallocate, ino, req), work, reply);
     }
 
     fn lseek(
@@ -965,14 +965,14 @@ impl Filesystem for Adapter {
             let what = match whence {
                 libc::SEEK_DATA => Seek::Data,
                 libc::SEEK_HOLE => Seek::Hole,
-                _ => return Err(Error::refused(libc::EINVAL, "unsupported lseek whence")),
+                _ => return Err(Error::rejected(libc::EINVAL, "unsupported lseek whence")),
             };
             let offset = u64::try_from(offset)
-                .map_err(|_| Error::refused(libc::ENXIO, "negative offset"))?;
+                .map_err(|_| Error::rejected(libc::ENXIO, "negative offset"))?;
             fs.seek(fh.0, offset, what).await
         };
-        self.ask(
-            Asked::new(Operation::Lseek, ino, req),
+        self.spawn(
+            RequestContext::new(Operation::Lseek, ino, req),
             work,
             |outcome| match outcome {
                 Ok(at) => {
@@ -997,14 +997,14 @@ impl Filesystem for Adapter {
         reply: ReplyWrite,
     ) {
         let fs = Arc::clone(&self.fs);
-        fs.note_changer(fh_out.0, locks::process(req, None));
+        fs.record_writer(fh_out.0, locks::process(req, None));
         let len = len.min(COPY_BYTES_MAX);
         let work = async move {
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len)
                 .await
         };
-        self.ask(
-            Asked::new(Operation::CopyFileRange, ino_in, req),
+        self.spawn(
+            RequestContext::new(Operation::CopyFileRange, ino_in, req),
             work,
             |outcome| match outcome {
                 Ok(copied) => reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX")),

@@ -32,9 +32,9 @@ use dfs_common::{
 };
 use tracing_subscriber::EnvFilter;
 
-use config::{Args, Mistake};
-use daemon::{Report, Role};
-use mount::channel::{Channel, Word};
+use config::{Args, UsageError};
+use daemon::{StartupReport, ProcessRole};
+use mount::channel::{SupervisorChannel, ServerEvent};
 
 const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;
@@ -42,13 +42,13 @@ const EXIT_FAILED: u8 = 32;
 fn main() -> ExitCode {
     let args = match Args::parse_from_args(std::env::args_os()) {
         Ok(args) => args,
-        Err(mistake) => {
-            if matches!(Role::of_process(), Role::Server(_)) {
+        Err(usage_error) => {
+            if matches!(ProcessRole::from_env(), ProcessRole::Server(_)) {
                 // If this fails, the supervisor reports the exit code.
                 let _ = supervisor()
-                    .and_then(|line| line.send(&Word::Failed(mistake.to_string()), &[]));
+                    .and_then(|channel| channel.send(&ServerEvent::Failed(usage_error.to_string()), &[]));
             }
-            return explain(&mistake);
+            return print_usage_error(&usage_error);
         }
     };
     let armed = match failpoint::arm() {
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // A FUSE server sends its error to the supervisor, which prints it.
-            if !matches!(Role::of_process(), Role::Server(_)) {
+            if !matches!(ProcessRole::from_env(), ProcessRole::Server(_)) {
                 eprintln!("mount.dfs: {error:#}");
             }
             ExitCode::from(EXIT_FAILED)
@@ -73,37 +73,37 @@ fn main() -> ExitCode {
     }
 }
 
-fn explain(mistake: &Mistake) -> ExitCode {
-    match mistake {
-        Mistake::Parse(ParseError::Clap(error)) => {
-            let asked = matches!(
+fn print_usage_error(usage_error: &UsageError) -> ExitCode {
+    match usage_error {
+        UsageError::Parse(ParseError::Clap(error)) => {
+            let is_help = matches!(
                 error.kind(),
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
             );
             // The terminal may be closed.
             let _ = error.print();
-            if asked {
+            if is_help {
                 ExitCode::SUCCESS
             } else {
                 ExitCode::from(EXIT_USAGE)
             }
         }
-        mistake => {
-            eprintln!("mount.dfs: {mistake}");
+        usage_error => {
+            eprintln!("mount.dfs: {usage_error}");
             ExitCode::from(EXIT_USAGE)
         }
     }
 }
 
 fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
-    let mountpoint = match Role::of_process() {
-        Role::Starter => mount::check_mountpoint(&args.mountpoint())?,
-        Role::Supervisor(mountpoint) => {
+    let mountpoint = match ProcessRole::from_env() {
+        ProcessRole::Launcher => mount::check_mountpoint(&args.mountpoint())?,
+        ProcessRole::Supervisor(mountpoint) => {
             start_log(args, false)?;
-            daemon::leave_session().context("cannot daemonize")?;
-            return mount::supervise(args, &mountpoint, Some(Report::of_process()));
+            daemon::new_session().context("cannot daemonize")?;
+            return mount::supervise(args, &mountpoint, Some(StartupReport::new()));
         }
-        Role::Server(mountpoint) => {
+        ProcessRole::Server(mountpoint) => {
             // The launcher has checked that the log is writable. If that has changed, continue
             // without a log.
             let mut args = args.clone();
@@ -111,7 +111,7 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
                 .err()
                 .map(|error| format!("{error:#}"));
             if !args.foreground {
-                daemon::leave_session()
+                daemon::new_session()
                     .context("cannot detach from the terminal")?;
             }
             return serve_supervised(&args, &mountpoint);
@@ -138,8 +138,8 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
 }
 
 /// The FUSE server's channel to its supervisor, passed as standard input.
-fn supervisor() -> io::Result<Channel> {
-    Ok(Channel::inherited(
+fn supervisor() -> io::Result<SupervisorChannel> {
+    Ok(SupervisorChannel::inherited(
         io::stdin().as_fd().try_clone_to_owned()?,
     ))
 }
@@ -147,20 +147,20 @@ fn supervisor() -> io::Result<Channel> {
 fn serve_supervised(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
     let supervisor = Arc::new(supervisor().context("cannot open the channel to the supervisor")?);
     let outcome = serve(args, mountpoint, Some(&supervisor));
-    let word = match &outcome {
-        Ok(()) => Word::Ended,
+    let event = match &outcome {
+        Ok(()) => ServerEvent::Unmounted,
         Err(error) => {
             tracing::error!("{error:#}");
-            Word::Failed(format!("{error:#}"))
+            ServerEvent::Failed(format!("{error:#}"))
         }
     };
-    if let Err(error) = supervisor.send(&word, &[]) {
+    if let Err(error) = supervisor.send(&event, &[]) {
         tracing::info!(%error, "cannot notify the supervisor");
     }
     outcome
 }
 
-fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<Channel>>) -> anyhow::Result<()> {
+fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<SupervisorChannel>>) -> anyhow::Result<()> {
     // The binary may have been started through `/proc/self/fd`, so set the name explicitly.
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };

@@ -3,7 +3,7 @@
 pub(crate) mod channel;
 pub(crate) mod device;
 mod fusermount;
-mod served;
+mod server;
 mod sessions;
 mod supervisor;
 
@@ -16,10 +16,10 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
-use channel::{Channel, Handover, Order, Word};
+use channel::{SupervisorChannel, TakeoverState, SupervisorCommand, ServerEvent};
 use dfs_client::{Client, SavedSession, mount_control};
 use dfs_common::{ErrorCode, FileKind, InodeId, record_file::RecordFile};
-use served::Served;
+use server::MountContext;
 pub(crate) use supervisor::run as supervise;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -29,10 +29,10 @@ use tokio::{
 
 use crate::{
     config::Args,
-    fs::handover,
-    fuse::{Counters, TRANSFER_TIME_FACTOR},
+    fs::takeover,
+    fuse::{RequestStats, TRANSFER_TIME_FACTOR},
     metrics,
-    status::{self, Facts, Socket},
+    status::{self, StatusSource, StatusSocket},
 };
 
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
@@ -65,14 +65,14 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// The signals that cause an unmount.
-struct Stop {
+struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     /// Sent when the terminal of a mount in the foreground is closed. `None` if the signal is ignored, as under nohup.
     hang_up: Option<Signal>,
 }
 
-impl Stop {
+impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         let mut present = MaybeUninit::<libc::sigaction>::zeroed();
         // SAFETY: the call only reads the current action of the signal, into memory for which zeros are a valid value.
@@ -117,65 +117,65 @@ impl Stop {
 pub(crate) async fn run(
     args: &Args,
     mountpoint: &Path,
-    supervisor: Option<&Arc<Channel>>,
+    supervisor: Option<&Arc<SupervisorChannel>>,
 ) -> anyhow::Result<()> {
-    let mut stop = Stop::new()?;
+    let mut stop = ShutdownSignals::new()?;
     let stop_signal = stop.recv();
     tokio::pin!(stop_signal);
-    let left = supervisor
-        .map(|supervisor| receive_order(supervisor))
+    let takeover = supervisor
+        .map(|supervisor| receive_command(supervisor))
         .transpose()?
         .flatten();
-    let mut ledger = None;
+    let mut checkpoint = None;
     let mut found = Vec::new();
-    if let Some(left) = &left {
-        let file = left
-            .ledger
+    if let Some(takeover) = &takeover {
+        let file = takeover
+            .checkpoint
             .try_clone()
             .context("cannot duplicate the checkpoint file descriptor")?
             .into();
         let (opened, records) =
             RecordFile::open(file).context("cannot read the checkpoint of the previous FUSE server")?;
-        ledger = Some(opened);
+        checkpoint = Some(opened);
         found = records;
     } else if supervisor.is_some() {
-        ledger = Some(RecordFile::new().context("cannot create the checkpoint file")?);
+        checkpoint = Some(RecordFile::new().context("cannot create the checkpoint file")?);
     }
-    let saved = ledger
+    let saved = checkpoint
         .clone()
-        .map(|ledger| SavedSession::new(ledger, &mut found));
+        .map(|checkpoint| SavedSession::new(checkpoint, &mut found));
     let locks = saved.as_ref().map(SavedSession::locks).unwrap_or_default();
     let dfs = tokio::select! {
         dfs = connect(args, mountpoint, saved) => dfs?,
         signal = &mut stop_signal => bail!("received {signal} while connecting to the cluster"),
     };
-    let counters = Arc::new(Counters::default());
+    let stats = Arc::new(RequestStats::default());
     let outcome = async {
-        let served = Served { args, mountpoint, dfs: &dfs, counters: Arc::clone(&counters), supervisor };
-        let mut serving = match left {
-            Some(left) => served.take_over(left, ledger, handover::decode_all(found), &locks).await?,
-            None => served.attach(ledger).await?,
+        let context = MountContext { args, mountpoint, dfs: &dfs, stats: Arc::clone(&stats), supervisor };
+        let mut running = match takeover {
+            Some(takeover) => context.take_over(takeover, checkpoint, takeover::decode_all(found), &locks).await?,
+            None => context.attach(checkpoint).await?,
         };
         if let Some(supervisor) = supervisor {
-            supervisor.send(&Word::Ready, &[]).context("the supervisor has exited")?;
+            supervisor.send(&ServerEvent::Ready, &[]).context("the supervisor has exited")?;
         }
         // After a signal the timeout is shorter, because systemd and others do not wait long.
-        let mut patience = dfs.options().deadline * TRANSFER_TIME_FACTOR;
+        let mut drain_timeout = dfs.options().deadline * TRANSFER_TIME_FACTOR;
         tokio::select! {
-            outcome = &mut serving.ended => outcome.unwrap_or(Ok(())).context("the FUSE session failed")?,
+            outcome = &mut running.ended => outcome.unwrap_or(Ok(())).context("the FUSE session failed")?,
             signal = &mut stop_signal => {
                 tracing::info!(signal, "unmounting");
-                detach(mountpoint, Some(serving.device), true).await?;
-                let _ = timeout(KERNEL_RELEASE_TIMEOUT, serving.ended).await;
-                patience = dfs.options().deadline;
+                detach(mountpoint, Some(running.device), true).await?;
+                let _ = timeout(KERNEL_RELEASE_TIMEOUT, running.ended).await;
+                drain_timeout = dfs.options().deadline;
             }
         }
         // The kernel does not wait for the last RELEASE requests, which commit data written through
         // memory mappings.
         let last = Instant::now();
-        while !serving.gate.shut(LAST_OPERATIONS_TIMEOUT).await {
+        while !running.gate.close(LAST_OPERATIONS_TIMEOUT).await {
             // On a slow link, a commit may take as long as a close.
-            if last.elapsed() >= patience || !serving.fs.is_publishing() {
+            if last.elapsed() >= drain_timeout || !running.fs.is_committing() {
                 let waited = last.elapsed();
                 tracing::warn!(
                     ?waited,
@@ -195,19 +195,19 @@ pub(crate) async fn run(
     if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
         tracing::debug!("timed out closing the session; it will expire with its lease");
     }
-    tracing::info!(%counters, "unmounted");
+    tracing::info!(%stats, "unmounted");
     outcome
 }
 
 /// Receives the supervisor's command: the mount to take over, or `None` to create a new one.
-fn receive_order(supervisor: &Channel) -> anyhow::Result<Option<Handover>> {
-    let order = supervisor
-        .receive::<Order>()
+fn receive_command(supervisor: &SupervisorChannel) -> anyhow::Result<Option<TakeoverState>> {
+    let command = supervisor
+        .receive::<SupervisorCommand>()
         .context("cannot receive the supervisor's command")?;
-    match order.context("the supervisor has exited")? {
-        (Order::Mount, _) => Ok(None),
-        (Order::TakeOver(facts), descriptors) => Ok(Some(
-            Handover::from_parts(facts, descriptors).context("cannot receive the supervisor's command")?,
+    match command.context("the supervisor has exited")? {
+        (SupervisorCommand::Mount, _) => Ok(None),
+        (SupervisorCommand::TakeOver(source), descriptors) => Ok(Some(
+            TakeoverState::from_parts(source, descriptors).context("cannot receive the supervisor's command")?,
         )),
     }
 }
@@ -227,12 +227,12 @@ pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()>
     }
 }
 
-fn request(args: &Args, mountpoint: &Path) -> device::Request {
-    device::Request {
+fn request(args: &Args, mountpoint: &Path) -> device::MountRequest {
+    device::MountRequest {
         mountpoint: mountpoint.to_owned(),
         source: args.source(),
         read_only: args.read_only,
-        allow_other: args.serves_others(device::is_root()),
+        allow_other: args.allows_other_users(device::is_root()),
         default_permissions: args.checks_permissions(device::is_root()),
         flags: args.mount_flags,
     }
@@ -315,9 +315,9 @@ async fn open_session(dfs: Client) {
 
 /// Opens the status socket and, if configured, the metrics endpoint. The mount works without them,
 /// so failures are only logged.
-fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> Option<Socket> {
-    if let Some(address) = args.metrics {
-        tokio::spawn(metrics::serve(address, facts.clone()));
+fn open_socket(args: &Args, device: u64, connection: &OwnedFd, source: StatusSource) -> Option<StatusSocket> {
+    if let Some(address) = args.metrics_listen {
+        tokio::spawn(metrics::serve(address, source.clone()));
     }
     let run_dir = args
         .run_dir
@@ -327,7 +327,7 @@ fn open_socket(args: &Args, device: u64, connection: &OwnedFd, facts: Facts) -> 
         &run_dir,
         libc::minor(device),
         || sessions::is_connected(connection),
-        facts,
+        source,
     )
     .inspect_err(|error| {
         tracing::warn!("cannot open the status socket, so `dfsctl mount` cannot query this mount: {error:#}")

@@ -35,50 +35,50 @@ use dfs_common::InodeId;
 use tokio::runtime::Handle;
 
 use crate::{
-    fs::{Fs, coherence::LeaseState, handover::HandoverEntry},
-    fuse::{Counters, Flights, Gate},
-    mount::channel::{Channel, Word},
+    fs::{FileSystem, cache_lease::LeaseState, takeover::CheckpointEntry},
+    fuse::{RequestStats, InflightRequests, QuiesceGate},
+    mount::channel::{SupervisorChannel, ServerEvent},
 };
 
 /// The cluster is reported as unreachable after this timeout: longer than any healthy response, but
 /// short enough for interactive use.
-const PROBE_LIMIT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Read and write timeout of a connection.
-const CALLER_LIMIT: Duration = Duration::from_secs(1);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an upgrade waits for active requests to finish.
-const LEAVE_LIMIT: Duration = Duration::from_secs(10);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of requests listed in a report.
 const OPERATIONS_MAX: usize = 1000;
 
 /// The state from which the status report and the metrics are built.
 #[derive(Clone)]
-pub(crate) struct Facts {
+pub(crate) struct StatusSource {
     pub(crate) dfs: Client,
-    pub(crate) fs: Arc<Fs<Client>>,
-    pub(crate) flights: Arc<Flights>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) fs: Arc<FileSystem<Client>>,
+    pub(crate) inflight: Arc<InflightRequests>,
+    pub(crate) stats: Arc<RequestStats>,
     pub(crate) since: Instant,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<QuiesceGate>,
     /// The channel to the supervisor, if there is one.
-    pub(crate) supervisor: Option<Arc<Channel>>,
+    pub(crate) supervisor: Option<Arc<SupervisorChannel>>,
     /// Number of previous servers of this mount.
     pub(crate) predecessors: u64,
     /// Why the last upgrade was rolled back, if it was.
-    pub(crate) refusal: Option<String>,
+    pub(crate) upgrade_error: Option<String>,
     /// The error that prevented opening the log file, if any.
     pub(crate) log_error: Option<String>,
     /// Whether an upgrade is in progress.
-    pub(crate) is_leaving: Arc<AtomicBool>,
+    pub(crate) is_upgrading: Arc<AtomicBool>,
 }
 
 /// The bound socket; dropping it removes the socket file.
-pub(crate) struct Socket {
+pub(crate) struct StatusSocket {
     path: PathBuf,
     /// Inode number of the socket file, which cannot be reused while this process listens.
     ino: u64,
 }
 
-impl Socket {
+impl StatusSocket {
     /// Binds the socket of the mount on `device`, replacing any stale one. Returns `None` if the
     /// mount no longer exists, because the kernel may have reassigned the device number.
     fn open(
@@ -113,7 +113,7 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for StatusSocket {
     fn drop(&mut self) {
         // After an unmount, another mount may already have the device number and its own socket.
         if fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.ino)
@@ -133,17 +133,17 @@ pub(crate) fn serve(
     run_dir: &Path,
     device: u32,
     is_mounted: impl FnOnce() -> bool,
-    facts: Facts,
-) -> anyhow::Result<Option<Socket>> {
+    source: StatusSource,
+) -> anyhow::Result<Option<StatusSocket>> {
     let runtime = Handle::current();
-    let Some((socket, listener)) = Socket::open(run_dir, device, is_mounted)? else {
+    let Some((socket, listener)) = StatusSocket::open(run_dir, device, is_mounted)? else {
         return Ok(None);
     };
     thread::Builder::new()
         .name("status".into())
         .spawn(move || {
             for caller in listener.incoming() {
-                if let Err(error) = caller.and_then(|caller| answer(caller, &runtime, &facts)) {
+                if let Err(error) = caller.and_then(|caller| handle_connection(caller, &runtime, &source)) {
                     tracing::debug!(%error, "cannot serve a status request");
                 }
             }
@@ -152,15 +152,15 @@ pub(crate) fn serve(
     Ok(Some(socket))
 }
 
-fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result<()> {
-    caller.set_read_timeout(Some(CALLER_LIMIT))?;
-    caller.set_write_timeout(Some(CALLER_LIMIT))?;
-    let mut question = String::new();
-    BufReader::new((&caller).take(64)).read_line(&mut question)?;
-    let text = match question.trim() {
-        STATUS_REQUEST => serde_json::to_string(&report(runtime, facts))?,
+fn handle_connection(mut caller: UnixStream, runtime: &Handle, source: &StatusSource) -> io::Result<()> {
+    caller.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
+    caller.set_write_timeout(Some(CONNECTION_TIMEOUT))?;
+    let mut request = String::new();
+    BufReader::new((&caller).take(64)).read_line(&mut request)?;
+    let text = match request.trim() {
+        STATUS_REQUEST => serde_json::to_string(&report(runtime, source))?,
         ABORT_REQUEST => {
-            let operations = facts.flights.abort() as u64;
+            let operations = source.inflight.abort() as u64;
             tracing::warn!(
                 operations,
                 "an administrator aborted the requests in flight"
@@ -168,9 +168,9 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
             serde_json::to_string(&AbortResponse { operations })?
         }
         UPGRADE_REQUEST => {
-            if !facts.is_leaving.swap(true, Ordering::SeqCst) {
-                return begin_upgrade(caller, runtime.clone(), facts.clone())
-                    .inspect_err(|_| facts.is_leaving.store(false, Ordering::SeqCst));
+            if !source.is_upgrading.swap(true, Ordering::SeqCst) {
+                return begin_upgrade(caller, runtime.clone(), source.clone())
+                    .inspect_err(|_| source.is_upgrading.store(false, Ordering::SeqCst));
             }
             serde_json::to_string(&UpgradeResponse {
                 error: Some("another upgrade is in progress".to_owned()),
@@ -188,9 +188,9 @@ fn answer(mut caller: UnixStream, runtime: &Handle, facts: &Facts) -> io::Result
 }
 
 /// Starts the upgrade thread, which responds to the caller.
-fn begin_upgrade(caller: UnixStream, runtime: Handle, facts: Facts) -> io::Result<()> {
+fn begin_upgrade(caller: UnixStream, runtime: Handle, source: StatusSource) -> io::Result<()> {
     let run = move || {
-        if let Err(error) = upgrade(&caller, &runtime, &facts) {
+        if let Err(error) = upgrade(&caller, &runtime, &source) {
             tracing::debug!(%error, "cannot send the response to an upgrade request");
         }
     };
@@ -201,10 +201,10 @@ fn begin_upgrade(caller: UnixStream, runtime: Handle, facts: Facts) -> io::Resul
 }
 
 /// Exits so that a new server takes over the mount. Returns only if that is impossible.
-fn upgrade(mut caller: &UnixStream, runtime: &Handle, facts: &Facts) -> io::Result<()> {
-    let outcome = runtime.block_on(leave(facts));
+fn upgrade(mut caller: &UnixStream, runtime: &Handle, source: &StatusSource) -> io::Result<()> {
+    let outcome = runtime.block_on(prepare_upgrade(source));
     if outcome.is_err() {
-        facts.is_leaving.store(false, Ordering::SeqCst);
+        source.is_upgrading.store(false, Ordering::SeqCst);
     }
     let refused = outcome.as_ref().err().map(|error| format!("{error:#}"));
     if let Some(why) = &refused {
@@ -225,66 +225,66 @@ fn upgrade(mut caller: &UnixStream, runtime: &Handle, facts: &Facts) -> io::Resu
 
 /// Quiesces the mount, commits all dirty data and notifies the supervisor. The returned checkpoint
 /// entries must stay alive until the process exits.
-async fn leave(facts: &Facts) -> anyhow::Result<Vec<HandoverEntry>> {
-    let supervisor = facts.supervisor.as_deref().context(
+async fn prepare_upgrade(source: &StatusSource) -> anyhow::Result<Vec<CheckpointEntry>> {
+    let supervisor = source.supervisor.as_deref().context(
         "the mount has no supervisor: it runs in the foreground without --supervise, or Linux \
          is older than 6.9",
     )?;
-    let program = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
-    let program = installed_now(&program);
+    let binary = std::env::current_exe().context("cannot determine the path of mount.dfs")?;
+    let binary = installed_binary(&binary);
     // Avoid blocking requests for an upgrade that is bound to fail.
-    facts
+    source
         .dfs
         .getattr(InodeId::ROOT)
         .await
         .context("the cluster is unreachable")?;
-    if !facts.gate.shut(LEAVE_LIMIT).await {
-        bail!("requests are still in progress after {LEAVE_LIMIT:?}");
+    if !source.gate.close(QUIESCE_TIMEOUT).await {
+        bail!("requests are still in progress after {QUIESCE_TIMEOUT:?}");
     }
     let outcome = async {
-        facts
+        source
             .fs
-            .publish_all()
+            .commit_all()
             .await
             .context("cannot commit the files that are open for writing")?;
-        let listings = facts
+        let listings = source
             .fs
-            .record_listings()
+            .checkpoint_listings()
             .await
             .context("cannot checkpoint the open directories")?;
         supervisor
-            .send(&Word::Next(program), &[])
+            .send(&ServerEvent::Upgrade(binary), &[])
             .context("the supervisor has exited")?;
         Ok(listings)
     }
     .await;
     if outcome.is_err() {
-        facts.gate.open();
+        source.gate.open();
     }
     outcome
 }
 
 /// Path of the installed binary, which may have replaced the running one.
-fn installed_now(program: &Path) -> PathBuf {
-    let text = program.as_os_str().as_bytes();
+fn installed_binary(binary: &Path) -> PathBuf {
+    let text = binary.as_os_str().as_bytes();
     let text = text.strip_suffix(b" (deleted)").unwrap_or(text);
     PathBuf::from(OsStr::from_bytes(text))
 }
 
-fn report(runtime: &Handle, facts: &Facts) -> MountStatus {
-    let unreachable = probe(runtime, &facts.dfs);
-    let waiting = facts.flights.waiting();
-    let (memory_used_bytes, memory_peak_bytes) = facts.dfs.memory_usage();
-    let (requests, refused, failed) = facts.counters.counts();
+fn report(runtime: &Handle, source: &StatusSource) -> MountStatus {
+    let unreachable = probe(runtime, &source.dfs);
+    let waiting = source.inflight.blocked();
+    let (memory_used_bytes, memory_peak_bytes) = source.dfs.memory_usage();
+    let (requests, refused, failed) = source.stats.counts();
     MountStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         pid: process::id(),
-        is_supervised: facts.supervisor.is_some(),
-        predecessors: facts.predecessors,
-        is_upgrading: facts.is_leaving.load(Ordering::SeqCst),
-        upgrade_error: facts.refusal.clone(),
-        log_error: facts.log_error.clone(),
-        uptime_s: facts.since.elapsed().as_secs(),
+        is_supervised: source.supervisor.is_some(),
+        predecessors: source.predecessors,
+        is_upgrading: source.is_upgrading.load(Ordering::SeqCst),
+        upgrade_error: source.upgrade_error.clone(),
+        log_error: source.log_error.clone(),
+        uptime_s: source.since.elapsed().as_secs(),
         is_reachable: unreachable.is_none(),
         unreachable,
         operations_in_flight: waiting.len() as u64,
@@ -295,12 +295,12 @@ fn report(runtime: &Handle, facts: &Facts) -> MountStatus {
             .collect(),
         memory_used_bytes,
         memory_peak_bytes,
-        memory_max_bytes: facts.dfs.options().memory_bytes,
+        memory_max_bytes: source.dfs.options().memory_bytes,
         requests,
         rejected: refused,
         failed,
-        last_error: facts.counters.last_error(),
-        cache: cache(facts.fs.coherence().lease_state()),
+        last_error: source.stats.last_error(),
+        cache: cache(source.fs.cache().lease_state()),
     }
 }
 
@@ -315,7 +315,7 @@ fn cache(lease_state: LeaseState) -> CacheMode {
     }
 }
 
-fn operation(waiting: crate::fuse::Waiting) -> InflightOperation {
+fn operation(waiting: crate::fuse::BlockedRequest) -> InflightOperation {
     let age_ms = u64::try_from(waiting.age.as_millis()).unwrap_or(u64::MAX);
     InflightOperation {
         name: waiting.operation.to_owned(),
@@ -328,9 +328,9 @@ fn operation(waiting: crate::fuse::Waiting) -> InflightOperation {
 /// Checks that the cluster is reachable and returns the error, if any. The timeout runs on this
 /// thread, because the runtime may be busy.
 fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
-    let (sender, answer) = mpsc::channel();
+    let (sender, response) = mpsc::channel();
     let dfs = dfs.clone();
-    let asking = runtime.spawn(async move {
+    let task = runtime.spawn(async move {
         // Fails after the timeout.
         let _ = sender.send(
             dfs.getattr(InodeId::ROOT)
@@ -339,9 +339,9 @@ fn probe(runtime: &Handle, dfs: &Client) -> Option<String> {
                 .map(|error| error.to_string()),
         );
     });
-    let answer = answer.recv_timeout(PROBE_LIMIT);
-    asking.abort();
-    answer.unwrap_or_else(|_| Some(format!("no response within {PROBE_LIMIT:?}")))
+    let response = response.recv_timeout(PROBE_TIMEOUT);
+    task.abort();
+    response.unwrap_or_else(|_| Some(format!("no response within {PROBE_TIMEOUT:?}")))
 }
 
 #[cfg(test)]
@@ -349,9 +349,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_ends_leaves_the_socket_of_the_next_one_with_its_number() {
+    fn dropping_old_socket_keeps_socket_of_new_mount() {
         let dir = tempfile::tempdir().expect("tmp");
-        let open = |is_mounted| Socket::open(dir.path(), 7, || is_mounted).expect("open");
+        let open = |is_mounted| StatusSocket::open(dir.path(), 7, || is_mounted).expect("open");
         let old = open(true);
         let next = open(true).expect("it is mounted");
         drop(old);

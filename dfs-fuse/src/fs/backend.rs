@@ -11,7 +11,7 @@ use dfs_client::{
 use dfs_common::{Attr, FileId, InodeId, Layout, SetAttr, lock::Lock};
 use dfs_proto::convert::NodeAddress;
 
-pub(crate) type Outcome<T> = Result<T, Error>;
+pub(crate) type ClientResult<T> = Result<T, Error>;
 
 /// An open, immutable version of a file.
 pub(crate) trait VersionReader: Send + Sync + 'static {
@@ -20,11 +20,11 @@ pub(crate) trait VersionReader: Send + Sync + 'static {
     /// The chunks of this version and their replicas.
     fn layout(&self) -> &Layout;
     /// Returns verified bytes; fewer than `len` only at the end of the file.
-    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = Outcome<Vec<Bytes>>> + Send;
+    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = ClientResult<Vec<Bytes>>> + Send;
     /// Finds the next data or hole; `None` if there is none.
     fn seek(&self, offset: u64, what: Seek) -> Option<u64>;
     /// Creates another reader of the same version with its own read-ahead.
-    fn apart(&self) -> Self;
+    fn clone_cursor(&self) -> Self;
 }
 
 /// A version that is being written. The methods mirror those of the client's file writer.
@@ -33,11 +33,11 @@ pub(crate) trait VersionWriter: Send + Sync + 'static {
     type Reader: VersionReader;
 
     /// Writes at `offset`; waits while the memory budget is exhausted.
-    fn write_at(&self, offset: u64, data: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
+    fn write_at(&self, offset: u64, data: &[u8]) -> impl Future<Output = ClientResult<()>> + Send;
     /// Writes at the end, after all earlier writes are done.
-    fn append(&self, data: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
+    fn append(&self, data: &[u8]) -> impl Future<Output = ClientResult<()>> + Send;
     /// Reads the current content, including uncommitted data.
-    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = Outcome<Vec<Bytes>>> + Send;
+    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = ClientResult<Vec<Bytes>>> + Send;
     /// Shares whole chunks of `from`; returns the number of bytes covered from the start of the
     /// range.
     fn share_from(
@@ -46,13 +46,13 @@ pub(crate) trait VersionWriter: Send + Sync + 'static {
         from_offset: u64,
         offset: u64,
         len: u64,
-    ) -> impl Future<Output = Outcome<u64>> + Send;
+    ) -> impl Future<Output = ClientResult<u64>> + Send;
     /// Fills a range with zeros.
-    fn zero_range(&self, offset: u64, len: u64) -> impl Future<Output = Outcome<()>> + Send;
+    fn zero_range(&self, offset: u64, len: u64) -> impl Future<Output = ClientResult<()>> + Send;
     /// Finds the next data or hole; `None` if there is none.
-    fn seek(&self, offset: u64, what: Seek) -> impl Future<Output = Outcome<Option<u64>>> + Send;
+    fn seek(&self, offset: u64, what: Seek) -> impl Future<Output = ClientResult<Option<u64>>> + Send;
     /// Changes the size.
-    fn truncate(&self, size: u64) -> impl Future<Output = Outcome<()>> + Send;
+    fn truncate(&self, size: u64) -> impl Future<Output = ClientResult<()>> + Send;
     /// Current size, bytes.
     fn size(&self) -> u64;
     /// Size of the chunks of this file, bytes.
@@ -62,40 +62,40 @@ pub(crate) trait VersionWriter: Send + Sync + 'static {
     /// Takes the parent directory's attributes returned by the last commit, if any.
     fn take_dir(&self) -> Option<Attr>;
     /// Puts the writer into the failed state, because some data could not be written.
-    fn spoil(&self, why: &str);
+    fn poison(&self, why: &str);
     /// Whether there are uncommitted changes.
     fn is_dirty(&self) -> bool;
     /// Whether the writer holds a write lease, which keeps the file alive after an unlink.
-    fn is_held(&self) -> bool;
+    fn has_lease(&self) -> bool;
     /// Acquires the write lease.
-    fn hold(&self) -> impl Future<Output = Outcome<()>> + Send;
+    fn acquire_lease(&self) -> impl Future<Output = ClientResult<()>> + Send;
     /// Whether the session has expired, so that all later writes fail.
-    fn has_ended(&self) -> bool;
+    fn is_session_expired(&self) -> bool;
     /// Whether the session may have expired unnoticed. Reads a clock.
-    fn may_have_ended(&self) -> bool;
+    fn session_may_be_expired(&self) -> bool;
     /// Checks with the cluster whether the session is still valid, if that is uncertain.
-    fn confirm(&self) -> impl Future<Output = ()> + Send;
+    fn verify_session(&self) -> impl Future<Output = ()> + Send;
     /// The error with which the writer has failed, if any.
     fn failure(&self) -> Option<Error>;
     /// Makes the content durable and visible to all mounts.
-    fn publish(&self, set: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
+    fn commit(&self, set: SetAttr) -> impl Future<Output = ClientResult<Attr>> + Send;
     /// Commits in the background, without an application having requested it.
-    fn save(
+    fn background_commit(
         &self,
         current: Option<FileId>,
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
-    ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
+    ) -> impl Future<Output = ClientResult<Option<Attr>>> + Send;
     /// Commits before a mount takeover.
-    fn save_last(
+    fn commit_before_takeover(
         &self,
         current: Option<FileId>,
         set: SetAttr,
-    ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
+    ) -> impl Future<Output = ClientResult<Option<Attr>>> + Send;
     /// Whether an unacknowledged background commit may have produced `version`.
-    fn may_have_saved(&self, version: FileId) -> bool;
+    fn may_have_committed(&self, version: FileId) -> bool;
     /// Commits and releases the write lease.
-    fn publish_and_finish(&self, set: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
+    fn commit_and_finish(&self, set: SetAttr) -> impl Future<Output = ClientResult<Attr>> + Send;
     /// Releases the write lease.
     fn finish(&self) -> impl Future<Output = ()> + Send;
     /// Discards uncommitted changes and releases the write lease.
@@ -111,25 +111,25 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// The cluster clock.
     fn clock(&self) -> Arc<ClusterClock>;
-    fn lookup(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Attr>> + Send;
+    fn lookup(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = ClientResult<Attr>> + Send;
     /// Looks up a name as other mounts see it.
-    fn lookup_published(
+    fn lookup_committed(
         &self,
         parent: InodeId,
         name: &[u8],
-    ) -> impl Future<Output = Outcome<Option<Attr>>> + Send;
-    fn getattr(&self, ino: InodeId) -> impl Future<Output = Outcome<Attr>> + Send;
-    fn setattr(&self, ino: InodeId, change: SetAttr) -> impl Future<Output = Outcome<Attr>> + Send;
+    ) -> impl Future<Output = ClientResult<Option<Attr>>> + Send;
+    fn getattr(&self, ino: InodeId) -> impl Future<Output = ClientResult<Attr>> + Send;
+    fn setattr(&self, ino: InodeId, change: SetAttr) -> impl Future<Output = ClientResult<Attr>> + Send;
     fn readdir(
         &self,
         ino: InodeId,
         after: &[u8],
         limit: u32,
         with_attrs: bool,
-    ) -> impl Future<Output = Outcome<DirPage>> + Send;
-    fn readlink(&self, ino: InodeId) -> impl Future<Output = Outcome<Vec<u8>>> + Send;
-    fn getxattr(&self, ino: InodeId, name: &[u8]) -> impl Future<Output = Outcome<Vec<u8>>> + Send;
-    fn listxattr(&self, ino: InodeId) -> impl Future<Output = Outcome<Vec<Vec<u8>>>> + Send;
+    ) -> impl Future<Output = ClientResult<DirPage>> + Send;
+    fn readlink(&self, ino: InodeId) -> impl Future<Output = ClientResult<Vec<u8>>> + Send;
+    fn getxattr(&self, ino: InodeId, name: &[u8]) -> impl Future<Output = ClientResult<Vec<u8>>> + Send;
+    fn listxattr(&self, ino: InodeId) -> impl Future<Output = ClientResult<Vec<Vec<u8>>>> + Send;
     fn setxattr(
         &self,
         ino: InodeId,
@@ -137,15 +137,15 @@ pub(crate) trait Backend: Send + Sync + 'static {
         value: &[u8],
         create: bool,
         replace: bool,
-    ) -> impl Future<Output = Outcome<()>> + Send;
-    fn removexattr(&self, ino: InodeId, name: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
-    fn statfs(&self) -> impl Future<Output = Outcome<StatFs>> + Send;
+    ) -> impl Future<Output = ClientResult<()>> + Send;
+    fn removexattr(&self, ino: InodeId, name: &[u8]) -> impl Future<Output = ClientResult<()>> + Send;
+    fn statfs(&self) -> impl Future<Output = ClientResult<StatFs>> + Send;
     fn create(
         &self,
         parent: InodeId,
         name: &[u8],
         file: NewFile,
-    ) -> impl Future<Output = Outcome<CreatedFile>> + Send;
+    ) -> impl Future<Output = ClientResult<CreatedFile>> + Send;
     fn mkdir(
         &self,
         parent: InodeId,
@@ -153,7 +153,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         mode: u32,
         uid: u32,
         gid: u32,
-    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    ) -> impl Future<Output = ClientResult<Attr>> + Send;
     fn symlink(
         &self,
         parent: InodeId,
@@ -161,25 +161,25 @@ pub(crate) trait Backend: Send + Sync + 'static {
         target: &[u8],
         uid: u32,
         gid: u32,
-    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    ) -> impl Future<Output = ClientResult<Attr>> + Send;
     fn mknod(
         &self,
         parent: InodeId,
         name: &[u8],
         node: NewNode,
-    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    ) -> impl Future<Output = ClientResult<Attr>> + Send;
     fn link(
         &self,
         ino: InodeId,
         parent: InodeId,
         name: &[u8],
-    ) -> impl Future<Output = Outcome<Attr>> + Send;
+    ) -> impl Future<Output = ClientResult<Attr>> + Send;
     fn unlink(
         &self,
         parent: InodeId,
         name: &[u8],
-    ) -> impl Future<Output = Outcome<(Attr, Option<Attr>)>> + Send;
-    fn rmdir(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = Outcome<()>> + Send;
+    ) -> impl Future<Output = ClientResult<(Attr, Option<Attr>)>> + Send;
+    fn rmdir(&self, parent: InodeId, name: &[u8]) -> impl Future<Output = ClientResult<()>> + Send;
     fn rename(
         &self,
         parent: InodeId,
@@ -187,41 +187,41 @@ pub(crate) trait Backend: Send + Sync + 'static {
         new_parent: InodeId,
         new_name: &[u8],
         flags: RenameFlags,
-    ) -> impl Future<Output = Outcome<()>> + Send;
-    fn open_reader(&self, ino: InodeId) -> impl Future<Output = Outcome<Self::Reader>> + Send;
+    ) -> impl Future<Output = ClientResult<()>> + Send;
+    fn open_reader(&self, ino: InodeId) -> impl Future<Output = ClientResult<Self::Reader>> + Send;
     fn open_version(
         &self,
         version: FileId,
         last: Attr,
-    ) -> impl Future<Output = Outcome<Self::Reader>> + Send;
+    ) -> impl Future<Output = ClientResult<Self::Reader>> + Send;
     fn pin(&self, version: FileId) -> Self::Pin;
     fn open_new_writer(
         &self,
         created: &CreatedFile,
-    ) -> impl Future<Output = Outcome<Self::Writer>> + Send;
+    ) -> impl Future<Output = ClientResult<Self::Writer>> + Send;
     fn open_writer(
         &self,
         ino: InodeId,
         truncate: bool,
-    ) -> impl Future<Output = Outcome<Self::Writer>> + Send;
+    ) -> impl Future<Output = ClientResult<Self::Writer>> + Send;
     fn layout(
         &self,
         ino: InodeId,
-    ) -> impl Future<Output = Outcome<(Attr, Layout, Vec<NodeAddress>)>> + Send;
+    ) -> impl Future<Output = ClientResult<(Attr, Layout, Vec<NodeAddress>)>> + Send;
     fn take_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
         wait: bool,
-    ) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
+    ) -> impl Future<Output = ClientResult<Option<Lock>>> + Send;
     fn test_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
-    ) -> impl Future<Output = Outcome<Option<Lock>>> + Send;
-    fn give_up_lock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = ()> + Send;
+    ) -> impl Future<Output = ClientResult<Option<Lock>>> + Send;
+    fn unlock(&self, ino: InodeId, request: LockRequest) -> impl Future<Output = ()> + Send;
     /// Releases a lock that the leader granted but the mount did not hand to its owner.
-    fn take_back_lock(&self, ino: InodeId, request: LockRequest)
+    fn revoke_lock(&self, ino: InodeId, request: LockRequest)
     -> impl Future<Output = ()> + Send;
     /// Whether the owner has an exclusive lock in the range of `request`.
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool;
@@ -236,13 +236,13 @@ impl VersionReader for FileReader {
     fn layout(&self) -> &Layout {
         Self::layout(self)
     }
-    async fn read_at(&self, offset: u64, len: usize) -> Outcome<Vec<Bytes>> {
+    async fn read_at(&self, offset: u64, len: usize) -> ClientResult<Vec<Bytes>> {
         Self::read_at(self, offset, len).await
     }
     fn seek(&self, offset: u64, what: Seek) -> Option<u64> {
         Self::seek(self, offset, what)
     }
-    fn apart(&self) -> Self {
+    fn clone_cursor(&self) -> Self {
         Self::clone_cursor(self)
     }
 }
@@ -250,13 +250,13 @@ impl VersionReader for FileReader {
 impl VersionWriter for FileWriter {
     type Reader = FileReader;
 
-    async fn write_at(&self, offset: u64, data: &[u8]) -> Outcome<()> {
+    async fn write_at(&self, offset: u64, data: &[u8]) -> ClientResult<()> {
         Self::write_at(self, offset, data).await
     }
-    async fn append(&self, data: &[u8]) -> Outcome<()> {
+    async fn append(&self, data: &[u8]) -> ClientResult<()> {
         Self::append(self, data).await
     }
-    async fn read_at(&self, offset: u64, len: usize) -> Outcome<Vec<Bytes>> {
+    async fn read_at(&self, offset: u64, len: usize) -> ClientResult<Vec<Bytes>> {
         Self::read_at(self, offset, len).await
     }
     async fn share_from(
@@ -265,16 +265,16 @@ impl VersionWriter for FileWriter {
         from_offset: u64,
         offset: u64,
         len: u64,
-    ) -> Outcome<u64> {
+    ) -> ClientResult<u64> {
         Self::share_from(self, from, from_offset, offset, len).await
     }
-    async fn zero_range(&self, offset: u64, len: u64) -> Outcome<()> {
+    async fn zero_range(&self, offset: u64, len: u64) -> ClientResult<()> {
         Self::zero_range(self, offset, len).await
     }
-    async fn seek(&self, offset: u64, what: Seek) -> Outcome<Option<u64>> {
+    async fn seek(&self, offset: u64, what: Seek) -> ClientResult<Option<u64>> {
         Self::seek(self, offset, what).await
     }
-    async fn truncate(&self, size: u64) -> Outcome<()> {
+    async fn truncate(&self, size: u64) -> ClientResult<()> {
         Self::truncate(self, size).await
     }
     fn size(&self) -> u64 {
@@ -289,48 +289,48 @@ impl VersionWriter for FileWriter {
     fn take_dir(&self) -> Option<Attr> {
         Self::take_dir(self)
     }
-    fn spoil(&self, why: &str) {
+    fn poison(&self, why: &str) {
         Self::poison(self, why);
     }
     fn is_dirty(&self) -> bool {
         Self::is_dirty(self)
     }
-    fn is_held(&self) -> bool {
+    fn has_lease(&self) -> bool {
         Self::has_lease(self)
     }
-    async fn hold(&self) -> Outcome<()> {
+    async fn acquire_lease(&self) -> ClientResult<()> {
         Self::acquire_lease(self).await
     }
-    fn has_ended(&self) -> bool {
+    fn is_session_expired(&self) -> bool {
         Self::is_session_expired(self)
     }
-    fn may_have_ended(&self) -> bool {
+    fn session_may_be_expired(&self) -> bool {
         Self::session_may_be_expired(self)
     }
-    async fn confirm(&self) {
+    async fn verify_session(&self) {
         Self::verify_session(self).await;
     }
     fn failure(&self) -> Option<Error> {
         Self::failure(self)
     }
-    async fn publish(&self, set: SetAttr) -> Outcome<Attr> {
+    async fn commit(&self, set: SetAttr) -> ClientResult<Attr> {
         Self::commit(self, set).await
     }
-    async fn save(
+    async fn background_commit(
         &self,
         current: Option<FileId>,
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
-    ) -> Outcome<Option<Attr>> {
+    ) -> ClientResult<Option<Attr>> {
         Self::background_commit(self, current, set, is_wanted).await
     }
-    async fn save_last(&self, current: Option<FileId>, set: SetAttr) -> Outcome<Option<Attr>> {
+    async fn commit_before_takeover(&self, current: Option<FileId>, set: SetAttr) -> ClientResult<Option<Attr>> {
         Self::commit_before_takeover(self, current, set).await
     }
-    fn may_have_saved(&self, version: FileId) -> bool {
+    fn may_have_committed(&self, version: FileId) -> bool {
         Self::may_have_committed(self, version)
     }
-    async fn publish_and_finish(&self, set: SetAttr) -> Outcome<Attr> {
+    async fn commit_and_finish(&self, set: SetAttr) -> ClientResult<Attr> {
         Self::commit_and_finish(self, set).await
     }
     async fn finish(&self) {
@@ -349,16 +349,16 @@ impl Backend for Client {
     fn clock(&self) -> Arc<ClusterClock> {
         Self::clock(self)
     }
-    async fn lookup(&self, parent: InodeId, name: &[u8]) -> Outcome<Attr> {
+    async fn lookup(&self, parent: InodeId, name: &[u8]) -> ClientResult<Attr> {
         Self::lookup(self, parent, name).await
     }
-    async fn lookup_published(&self, parent: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
+    async fn lookup_committed(&self, parent: InodeId, name: &[u8]) -> ClientResult<Option<Attr>> {
         Self::lookup_committed(self, parent, name).await
     }
-    async fn getattr(&self, ino: InodeId) -> Outcome<Attr> {
+    async fn getattr(&self, ino: InodeId) -> ClientResult<Attr> {
         Self::getattr(self, ino).await
     }
-    async fn setattr(&self, ino: InodeId, change: SetAttr) -> Outcome<Attr> {
+    async fn setattr(&self, ino: InodeId, change: SetAttr) -> ClientResult<Attr> {
         Self::setattr(self, ino, change).await
     }
     async fn readdir(
@@ -367,16 +367,16 @@ impl Backend for Client {
         after: &[u8],
         limit: u32,
         with_attrs: bool,
-    ) -> Outcome<DirPage> {
+    ) -> ClientResult<DirPage> {
         Self::readdir(self, ino, after, limit, with_attrs).await
     }
-    async fn readlink(&self, ino: InodeId) -> Outcome<Vec<u8>> {
+    async fn readlink(&self, ino: InodeId) -> ClientResult<Vec<u8>> {
         Self::readlink(self, ino).await
     }
-    async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Outcome<Vec<u8>> {
+    async fn getxattr(&self, ino: InodeId, name: &[u8]) -> ClientResult<Vec<u8>> {
         Self::getxattr(self, ino, name).await
     }
-    async fn listxattr(&self, ino: InodeId) -> Outcome<Vec<Vec<u8>>> {
+    async fn listxattr(&self, ino: InodeId) -> ClientResult<Vec<Vec<u8>>> {
         Self::listxattr(self, ino).await
     }
     async fn setxattr(
@@ -386,16 +386,16 @@ impl Backend for Client {
         value: &[u8],
         create: bool,
         replace: bool,
-    ) -> Outcome<()> {
+    ) -> ClientResult<()> {
         Self::setxattr(self, ino, name, value, create, replace).await
     }
-    async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Outcome<()> {
+    async fn removexattr(&self, ino: InodeId, name: &[u8]) -> ClientResult<()> {
         Self::removexattr(self, ino, name).await
     }
-    async fn statfs(&self) -> Outcome<StatFs> {
+    async fn statfs(&self) -> ClientResult<StatFs> {
         Self::statfs(self).await
     }
-    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<CreatedFile> {
+    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> ClientResult<CreatedFile> {
         Self::create(self, parent, name, file).await
     }
     async fn mkdir(
@@ -405,7 +405,7 @@ impl Backend for Client {
         mode: u32,
         uid: u32,
         gid: u32,
-    ) -> Outcome<Attr> {
+    ) -> ClientResult<Attr> {
         Self::mkdir(self, parent, name, mode, uid, gid).await
     }
     async fn symlink(
@@ -415,19 +415,19 @@ impl Backend for Client {
         target: &[u8],
         uid: u32,
         gid: u32,
-    ) -> Outcome<Attr> {
+    ) -> ClientResult<Attr> {
         Self::symlink(self, parent, name, target, uid, gid).await
     }
-    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> Outcome<Attr> {
+    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> ClientResult<Attr> {
         Self::mknod(self, parent, name, node).await
     }
-    async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Outcome<Attr> {
+    async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> ClientResult<Attr> {
         Self::link(self, ino, parent, name).await
     }
-    async fn unlink(&self, parent: InodeId, name: &[u8]) -> Outcome<(Attr, Option<Attr>)> {
+    async fn unlink(&self, parent: InodeId, name: &[u8]) -> ClientResult<(Attr, Option<Attr>)> {
         Self::unlink(self, parent, name).await
     }
-    async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Outcome<()> {
+    async fn rmdir(&self, parent: InodeId, name: &[u8]) -> ClientResult<()> {
         Self::rmdir(self, parent, name).await
     }
     async fn rename(
@@ -437,25 +437,25 @@ impl Backend for Client {
         new_parent: InodeId,
         new_name: &[u8],
         flags: RenameFlags,
-    ) -> Outcome<()> {
+    ) -> ClientResult<()> {
         Self::rename(self, parent, name, new_parent, new_name, flags).await
     }
-    async fn open_reader(&self, ino: InodeId) -> Outcome<FileReader> {
+    async fn open_reader(&self, ino: InodeId) -> ClientResult<FileReader> {
         Self::open_reader(self, ino).await
     }
-    async fn open_version(&self, version: FileId, last: Attr) -> Outcome<FileReader> {
+    async fn open_version(&self, version: FileId, last: Attr) -> ClientResult<FileReader> {
         Self::open_version(self, version, last).await
     }
     fn pin(&self, version: FileId) -> VersionPin {
         Self::pin(self, version)
     }
-    async fn open_new_writer(&self, created: &CreatedFile) -> Outcome<FileWriter> {
+    async fn open_new_writer(&self, created: &CreatedFile) -> ClientResult<FileWriter> {
         Self::open_new_writer(self, created).await
     }
-    async fn open_writer(&self, ino: InodeId, truncate: bool) -> Outcome<FileWriter> {
+    async fn open_writer(&self, ino: InodeId, truncate: bool) -> ClientResult<FileWriter> {
         Self::open_writer(self, ino, truncate).await
     }
-    async fn layout(&self, ino: InodeId) -> Outcome<(Attr, Layout, Vec<NodeAddress>)> {
+    async fn layout(&self, ino: InodeId) -> ClientResult<(Attr, Layout, Vec<NodeAddress>)> {
         Self::layout(self, ino).await
     }
     async fn take_lock(
@@ -463,16 +463,16 @@ impl Backend for Client {
         ino: InodeId,
         request: LockRequest,
         wait: bool,
-    ) -> Outcome<Option<Lock>> {
+    ) -> ClientResult<Option<Lock>> {
         Self::try_lock(self, ino, request, wait).await
     }
-    async fn test_lock(&self, ino: InodeId, request: LockRequest) -> Outcome<Option<Lock>> {
+    async fn test_lock(&self, ino: InodeId, request: LockRequest) -> ClientResult<Option<Lock>> {
         Self::test_lock(self, ino, request).await
     }
-    async fn give_up_lock(&self, ino: InodeId, request: LockRequest) {
+    async fn unlock(&self, ino: InodeId, request: LockRequest) {
         Self::unlock(self, ino, request).await;
     }
-    async fn take_back_lock(&self, ino: InodeId, request: LockRequest) {
+    async fn revoke_lock(&self, ino: InodeId, request: LockRequest) {
         Self::revoke_lock(self, ino, request).await;
     }
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {

@@ -6,7 +6,7 @@
 //! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
 //! because entries could otherwise be skipped.
 
-mod order;
+mod name_index;
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,14 +15,14 @@ use dfs_common::{Attr, FileKind, InodeId};
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use order::{Listed, Order};
+pub(crate) use name_index::{CachedListings, NameIndex};
 
 use super::{
-    Found, Fs,
+    AttrReply, FileSystem,
     backend::Backend,
-    coherence::Mark,
+    cache_lease::ChangeSeq,
     error::Error,
-    handover::{HandoverEntry, HandoverRecord, NAMES_BYTES},
+    takeover::{CheckpointEntry, CheckpointRecord, NAMES_BYTES},
 };
 
 /// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
@@ -35,19 +35,19 @@ const END: u64 = i32::MAX as u64;
 
 /// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Entry<'a> {
+pub(crate) struct ReaddirEntry<'a> {
     pub(crate) name: &'a [u8],
     pub(crate) ino: InodeId,
     pub(crate) kind: FileKind,
     /// Offset of the next entry.
     pub(crate) next: u64,
     /// Attributes, if requested. The kernel counts entries with attributes as looked up, except `.` and `..`.
-    pub(crate) attr: Option<Found>,
+    pub(crate) attr: Option<AttrReply>,
 }
 
 /// How the kernel may use its cache for a listing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Listing {
+pub(crate) enum ListingCacheMode {
     /// Use the cached listing, and cache new entries.
     Keep,
     /// Drop the cached listing, and cache new entries.
@@ -62,8 +62,8 @@ pub(crate) struct DirStream {
     handle: u64,
     /// Whether the kernel caches this handle's entries.
     is_cached: bool,
-    cursor: Mutex<Cursor>,
-    _recorded: HandoverEntry,
+    cursor: Mutex<DirCursor>,
+    _recorded: CheckpointEntry,
 }
 
 impl DirStream {
@@ -73,77 +73,77 @@ impl DirStream {
 }
 
 #[derive(Default)]
-struct Cursor {
+struct DirCursor {
     parent: Option<InodeId>,
-    page: Option<Page>,
+    page: Option<CursorPage>,
     /// Another page of the same listing.
-    other: Option<Page>,
-    ahead: Option<Ahead>,
-    order: Arc<Order>,
+    other: Option<CursorPage>,
+    prefetch: Option<PagePrefetch>,
+    index: Arc<NameIndex>,
     /// Whether the kernel may have returned entries unknown to this cursor, from its cache or from
     /// the previous server. An offset beyond the last known name then cannot be resolved by listing
     /// further.
     is_partial: bool,
 }
 
-struct Page {
+struct CursorPage {
     /// Index of the first entry.
     first: u64,
     entries: Vec<DirEntry>,
     is_last: bool,
     with_attrs: bool,
     /// Change sequence number when the page was requested.
-    mark: Mark,
+    seq: ChangeSeq,
 }
 
-struct Ahead {
+struct PagePrefetch {
     after: Vec<u8>,
     with_attrs: bool,
-    mark: Mark,
+    seq: ChangeSeq,
     task: AbortOnDropHandle<Result<DirPage, dfs_client::Error>>,
 }
 
-impl Page {
+impl CursorPage {
     fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    fn holds(&self, index: u64) -> bool {
+    fn contains(&self, index: u64) -> bool {
         (self.first..self.end()).contains(&index)
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Opens a directory and decides how the kernel may cache its listing. The kernel shares one
     /// cached listing among all handles, so only one handle may fill it, and it must be invalidated
     /// after a change. Listings with uncommitted files are not cached, because those can disappear
     /// without a change notification.
-    pub(crate) fn opendir(&self, ino: InodeId) -> Result<(u64, Listing), Error> {
-        let mark = self.coherence.mark();
-        let handle = self.dirs.number();
+    pub(crate) fn opendir(&self, ino: InodeId) -> Result<(u64, ListingCacheMode), Error> {
+        let seq = self.cache.change_seq();
+        let handle = self.dirs.allocate();
         let _recorded = self
-            .handover_log
-            .add(HandoverRecord::Directory { handle, ino })?;
+            .checkpoint_log
+            .add(CheckpointRecord::Directory { handle, ino })?;
         // Held to the end, so that only one of two concurrent calls finds the directory unused.
-        let mut listed = self.listed.lock();
+        let mut listed = self.cached_listings.lock();
         let is_alone = !self.dirs.map(DirStream::ino).contains(&ino);
-        let may_keep = is_alone && self.coherence.is_leased() && !self.pending.lock().are_in(ino);
+        let may_keep = is_alone && self.cache.is_leased() && !self.uncommitted_names.lock().contains_dir(ino);
         let known = listed.get(ino);
         let listing = match &known {
-            _ if !may_keep => Listing::Bypass,
-            Some((since, _)) if !self.coherence.has_changed(*since, &[ino]) => Listing::Keep,
+            _ if !may_keep => ListingCacheMode::Bypass,
+            Some((since, _)) if !self.cache.has_changed(*since, &[ino]) => ListingCacheMode::Keep,
             Some(_) | None => {
-                listed.put(ino, mark, Arc::default());
-                Listing::Fresh
+                listed.put(ino, seq, Arc::default());
+                ListingCacheMode::Fresh
             }
         };
         let order = known.map(|(_, order)| order).unwrap_or_default();
-        let cursor = Mutex::new(Cursor {
-            order,
-            is_partial: listing == Listing::Keep,
-            ..Cursor::default()
+        let cursor = Mutex::new(DirCursor {
+            index: order,
+            is_partial: listing == ListingCacheMode::Keep,
+            ..DirCursor::default()
         });
-        let is_cached = listing != Listing::Bypass;
+        let is_cached = listing != ListingCacheMode::Bypass;
         self.dirs.insert(
             handle,
             DirStream {
@@ -160,11 +160,11 @@ impl<B: Backend> Fs<B> {
     pub(crate) fn releasedir(&self, handle: u64) {
         // Held to the end, because the next opendir needs the index of the listing that the kernel
         // has cached.
-        let mut listed = self.listed.lock();
+        let mut listed = self.cached_listings.lock();
         if let Some(stream) = self.dirs.remove(handle).filter(|stream| stream.is_cached) {
             let dir = stream.ino;
-            let order = Arc::into_inner(stream).map(|stream| stream.cursor.into_inner().order);
-            listed.set_order(dir, order);
+            let order = Arc::into_inner(stream).map(|stream| stream.cursor.into_inner().index);
+            listed.set_index(dir, order);
         }
     }
 
@@ -172,13 +172,13 @@ impl<B: Backend> Fs<B> {
     pub(super) fn inherit_dir(
         &self,
         (ino, handle): (InodeId, u64),
-        order: Order,
-        _recorded: HandoverEntry,
+        order: NameIndex,
+        _recorded: CheckpointEntry,
     ) {
-        let cursor = Mutex::new(Cursor {
-            order: Arc::new(order),
+        let cursor = Mutex::new(DirCursor {
+            index: Arc::new(order),
             is_partial: true,
-            ..Cursor::default()
+            ..DirCursor::default()
         });
         self.dirs.insert(
             handle,
@@ -194,15 +194,15 @@ impl<B: Backend> Fs<B> {
 
     /// Checkpoints the name indexes of all open directories for as long as the returned entries
     /// live. No operation may be in progress.
-    pub(crate) async fn record_listings(&self) -> Result<Vec<HandoverEntry>, Error> {
+    pub(crate) async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
             let handle = stream.handle;
-            let order = Arc::clone(&stream.cursor.lock().await.order);
+            let order = Arc::clone(&stream.cursor.lock().await.index);
             for (part, names) in (0..).zip(order.text().chunks(NAMES_BYTES)) {
                 let mut text = [0; NAMES_BYTES];
                 text[..names.len()].copy_from_slice(names);
-                recorded.push(self.handover_log.add(HandoverRecord::Names {
+                recorded.push(self.checkpoint_log.add(CheckpointRecord::Names {
                     handle,
                     first: order.first(),
                     part,
@@ -220,7 +220,7 @@ impl<B: Backend> Fs<B> {
         handle: u64,
         offset: u64,
         with_attrs: bool,
-        mut sink: impl FnMut(Entry<'_>) -> bool + Send,
+        mut sink: impl FnMut(ReaddirEntry<'_>) -> bool + Send,
     ) -> Result<(), Error> {
         let stream = self.dirs.get(handle)?;
         let mut cursor = stream.cursor.lock().await;
@@ -229,9 +229,9 @@ impl<B: Backend> Fs<B> {
         }
         if offset == 0 {
             // rewinddir(3) shows the current content of the directory.
-            *cursor = Cursor::default();
+            *cursor = DirCursor::default();
         }
-        self.go_to(
+        self.seek_page(
             stream.ino,
             &mut cursor,
             offset.saturating_sub(2),
@@ -244,12 +244,12 @@ impl<B: Backend> Fs<B> {
             .filter(|_| stream.ino != self.options.root)
             .unwrap_or(stream.ino);
         for (at, name, ino) in [(0, &b"."[..], stream.ino), (1, b"..", parent)] {
-            let attr = with_attrs.then(|| Found {
+            let attr = with_attrs.then(|| AttrReply {
                 attr: directory(ino),
                 ttl: Duration::ZERO,
             });
             if offset <= at
-                && sink(Entry {
+                && sink(ReaddirEntry {
                     name,
                     ino,
                     kind: FileKind::Directory,
@@ -262,9 +262,9 @@ impl<B: Backend> Fs<B> {
         }
         let mut index = offset.saturating_sub(2);
         loop {
-            self.go_to(stream.ino, &mut cursor, index, with_attrs)
+            self.seek_page(stream.ino, &mut cursor, index, with_attrs)
                 .await?;
-            let Some(page) = cursor.page.as_ref().filter(|page| page.holds(index)) else {
+            let Some(page) = cursor.page.as_ref().filter(|page| page.contains(index)) else {
                 return Ok(());
             };
             let at = usize::try_from(index - page.first).expect("pages are small");
@@ -274,15 +274,15 @@ impl<B: Backend> Fs<B> {
                 index += 1;
                 let attr = with_attrs.then(|| entry.attr.clone()).flatten();
                 if let Some(attr) = &attr {
-                    self.make_way(attr).await;
+                    self.sync_kernel_size(attr).await;
                 }
-                let attr = attr.map(|attr| self.listed(page.mark, stream.ino, attr));
+                let attr = attr.map(|attr| self.entry_reply(page.seq, stream.ino, attr));
                 let next = if page.is_last && index == page.end() {
                     END
                 } else {
                     index + 2
                 };
-                let entry = Entry {
+                let entry = ReaddirEntry {
                     name: &entry.name,
                     ino: entry.ino,
                     kind: entry.kind,
@@ -296,7 +296,7 @@ impl<B: Backend> Fs<B> {
                 given += 1;
             }
             if !with_attrs {
-                self.see(stream.ino, &page.entries[at..given], page.mark);
+                self.cache_entries(stream.ino, &page.entries[at..given], page.seq);
             }
             if is_full {
                 return Ok(());
@@ -306,40 +306,40 @@ impl<B: Backend> Fs<B> {
 
     /// Builds the reply for one entry. Its name and attributes share a TTL, so changes of the
     /// directory count too.
-    fn listed(&self, mark: Mark, dir: InodeId, attr: Attr) -> Found {
+    fn entry_reply(&self, seq: ChangeSeq, dir: InodeId, attr: Attr) -> AttrReply {
         // A file left by a failed create may disappear, so it is not cached.
-        let is_doubtful = self.is_left_behind(&attr);
-        let mut found = self.found(mark, attr);
-        found.ttl = if is_doubtful {
+        let may_vanish = self.is_failed_create(&attr);
+        let mut found = self.attr_reply(seq, attr);
+        found.ttl = if may_vanish {
             Duration::ZERO
         } else {
-            found.ttl.min(self.coherence.ttl(mark, &[dir]))
+            found.ttl.min(self.cache.ttl(seq, &[dir]))
         };
         found
     }
 
     /// Makes the page with entry `index` the current one, or the last page if there is no such entry.
-    async fn go_to(
+    async fn seek_page(
         &self,
         ino: InodeId,
-        cursor: &mut Cursor,
+        cursor: &mut DirCursor,
         index: u64,
         with_attrs: bool,
     ) -> Result<(), Error> {
         loop {
-            let fits = |page: &Page| page.with_attrs || !with_attrs;
+            let fits = |page: &CursorPage| page.with_attrs || !with_attrs;
             if let Some(page) = &cursor.page
-                && (page.holds(index) && fits(page) || page.is_last && index >= page.end())
+                && (page.contains(index) && fits(page) || page.is_last && index >= page.end())
             {
                 return Ok(());
             }
             if cursor
                 .other
                 .as_ref()
-                .is_some_and(|page| page.holds(index) && fits(page))
+                .is_some_and(|page| page.contains(index) && fits(page))
             {
                 std::mem::swap(&mut cursor.page, &mut cursor.other);
-                cursor.ahead = None;
+                cursor.prefetch = None;
                 continue;
             }
             // Fetch the next page, an earlier one, or the same one with attributes. After
@@ -347,20 +347,20 @@ impl<B: Backend> Fs<B> {
             let first = if cursor.is_partial {
                 index
             } else {
-                index.min(cursor.order.end())
+                index.min(cursor.index.end())
             };
-            let (first, after) = match cursor.order.before(first) {
+            let (first, after) = match cursor.index.before(first) {
                 Some(after) => (first, after.to_vec()),
                 // The oldest names of a very long listing have been evicted.
                 None if !cursor.is_partial => (0, Vec::new()),
                 None => {
-                    return Err(Error::refused(
+                    return Err(Error::rejected(
                         libc::EIO,
                         "the directory offset is no longer valid; list the directory again",
                     ));
                 }
             };
-            self.fetch(ino, cursor, first, after, with_attrs).await?;
+            self.fetch_page(ino, cursor, first, after, with_attrs).await?;
             cursor.is_partial = false;
         }
     }
@@ -368,39 +368,39 @@ impl<B: Backend> Fs<B> {
     /// Fetches the page that starts at entry `first`, after the name `after`, and prefetches the
     /// next page. `with_attrs` says whether the kernel needs attributes; they may be fetched anyway
     /// for the lookups that are likely to follow.
-    async fn fetch(
+    async fn fetch_page(
         &self,
         ino: InodeId,
-        cursor: &mut Cursor,
+        cursor: &mut DirCursor,
         first: u64,
         after: Vec<u8>,
         with_attrs: bool,
     ) -> Result<(), Error> {
-        let ahead = cursor
-            .ahead
+        let prefetch = cursor
+            .prefetch
             .take()
-            .filter(|ahead| ahead.after == after && (ahead.with_attrs || !with_attrs));
-        let with_attrs = with_attrs || self.wants_seen(first);
-        let (page, with_attrs, mark) = match ahead {
-            Some(Ahead {
+            .filter(|prefetch| prefetch.after == after && (prefetch.with_attrs || !with_attrs));
+        let with_attrs = with_attrs || self.should_prefetch_attrs(first);
+        let (page, with_attrs, seq) = match prefetch {
+            Some(PagePrefetch {
                 task,
                 with_attrs,
-                mark,
+                seq,
                 ..
             }) => {
                 let page = task
                     .await
-                    .map_err(|_| Error::refused(libc::EIO, "the directory prefetch task was cancelled"))?;
-                (page?, with_attrs, mark)
+                    .map_err(|_| Error::rejected(libc::EIO, "the directory prefetch task was cancelled"))?;
+                (page?, with_attrs, seq)
             }
             None => {
-                let mark = self.coherence.mark();
+                let seq = self.cache.change_seq();
                 (
                     self.backend
                         .readdir(ino, &after, PAGE_ENTRIES, with_attrs)
                         .await?,
                     with_attrs,
-                    mark,
+                    seq,
                 )
             }
         };
@@ -409,29 +409,29 @@ impl<B: Backend> Fs<B> {
         if let (false, Some(after)) = (page.end, last.clone()) {
             let backend = Arc::clone(&self.backend);
             let name = after.clone();
-            let mark = self.coherence.mark();
+            let seq = self.cache.change_seq();
             let task =
                 tokio::spawn(
                     async move { backend.readdir(ino, &name, PAGE_ENTRIES, with_attrs).await },
                 );
-            cursor.ahead = Some(Ahead {
+            cursor.prefetch = Some(PagePrefetch {
                 after,
                 with_attrs,
-                mark,
+                seq,
                 task: AbortOnDropHandle::new(task),
             });
         }
         // Treat an empty page as the last, or the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
-        let entries = self.with_pending(ino, &after, upto.as_deref(), page.entries);
-        Arc::make_mut(&mut cursor.order).go_on(first, &after, &entries);
-        let before = cursor.page.replace(Page {
+        let entries = self.with_uncommitted_names(ino, &after, upto.as_deref(), page.entries);
+        Arc::make_mut(&mut cursor.index).replace_from(first, &after, &entries);
+        let before = cursor.page.replace(CursorPage {
             first,
             entries,
             is_last,
             with_attrs,
-            mark,
+            seq,
         });
         // Entries from `first` on may have been renumbered.
         cursor.other = before.filter(|page| page.end() <= first);
@@ -439,14 +439,14 @@ impl<B: Backend> Fs<B> {
     }
 
     /// Merges this mount's uncommitted files into a page.
-    fn with_pending(
+    fn with_uncommitted_names(
         &self,
         ino: InodeId,
         after: &[u8],
         upto: Option<&[u8]>,
         mut entries: Vec<DirEntry>,
     ) -> Vec<DirEntry> {
-        for (name, ino) in self.pending.lock().between(ino, after, upto) {
+        for (name, ino) in self.uncommitted_names.lock().between(ino, after, upto) {
             if let Err(at) = entries.binary_search_by(|entry| entry.name.as_slice().cmp(&name)) {
                 let attr = self.inodes.get(ino).and_then(|inode| inode.last_attr());
                 entries.insert(

@@ -11,27 +11,27 @@ pub(crate) enum Error {
     Cluster(#[from] dfs_client::Error),
     /// Refused by this mount, without a call to the cluster.
     #[error("{why}")]
-    Refused {
+    Rejected {
         errno: i32,
         /// Reason for the log.
         why: &'static str,
     },
     /// The operation exceeded its time limit. Normally the client's own deadlines end it before.
     #[error("gave up after {0:?}")]
-    Late(Duration),
+    TimedOut(Duration),
 }
 
 impl Error {
-    pub(crate) fn refused(errno: i32, why: &'static str) -> Self {
-        Self::Refused { errno, why }
+    pub(crate) fn rejected(errno: i32, why: &'static str) -> Self {
+        Self::Rejected { errno, why }
     }
 
     /// The errno that the program gets.
     pub(crate) fn errno(&self) -> i32 {
         match self {
             Self::Cluster(error) => error.errno(),
-            Self::Refused { errno, .. } => *errno,
-            Self::Late(_) => libc::EIO,
+            Self::Rejected { errno, .. } => *errno,
+            Self::TimedOut(_) => libc::EIO,
         }
     }
 
@@ -42,7 +42,7 @@ impl Error {
 
     /// Whether to log the error as a warning. A name that does not exist is ordinary; a lost replica or a full disk is
     /// not.
-    pub(crate) fn is_remarkable(&self) -> bool {
+    pub(crate) fn is_unexpected(&self) -> bool {
         matches!(self.errno(), libc::EIO | libc::ENOSPC | libc::ESTALE)
     }
 }

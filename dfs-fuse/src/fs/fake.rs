@@ -18,14 +18,14 @@ use dfs_proto::convert::NodeAddress;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::backend::{Backend, Outcome, VersionReader, VersionWriter};
+use super::backend::{Backend, ClientResult, VersionReader, VersionWriter};
 
 /// Clones share the same cluster, like several mounts.
 #[derive(Clone, Default)]
-pub(super) struct FakeCluster(Arc<Mutex<World>>);
+pub(super) struct FakeCluster(Arc<Mutex<FakeState>>);
 
 #[derive(Default)]
-struct World {
+struct FakeState {
     next: u64,
     /// Inode number of the next file, if it was chosen.
     chosen: Option<InodeId>,
@@ -38,7 +38,7 @@ struct World {
     /// Whether the leader does not tell the attributes of the directory with its changes.
     is_old: bool,
     /// How often attributes were requested.
-    asked_attrs: usize,
+    getattr_count: usize,
     /// Removed files and replaced versions, which somebody may have open.
     old: Vec<Node>,
     log: Vec<&'static str>,
@@ -46,18 +46,18 @@ struct World {
     opening: (usize, usize),
     /// How often a published version was opened for reading.
     opened_readers: usize,
-    fail_publish: Option<ErrorCode>,
+    fail_commit: Option<ErrorCode>,
     /// Whether the answers to saves are lost.
-    loses_answers: bool,
+    drops_responses: bool,
     fail_getattr: Option<ErrorCode>,
     fail_open_writer: Option<ErrorCode>,
     /// Holds back the answer to the next publication.
-    answer: Option<Arc<Notify>>,
+    delayed_response: Option<Arc<Notify>>,
     fail_locks: Option<ErrorCode>,
     fail_reads: Option<ErrorCode>,
     /// How many reads of published versions will still be answered; `None`: all.
     reads_left: Option<usize>,
-    is_away: bool,
+    is_unreachable: bool,
     session: u64,
     /// The session that the mounts believe to have.
     known_session: u64,
@@ -91,7 +91,7 @@ impl Node {
     }
 }
 
-impl World {
+impl FakeState {
     /// The time of a change, which its answer tells. The cluster's clock is decades behind that of this machine.
     fn tick(&mut self) -> i64 {
         let asked_ns = boot_now_ns();
@@ -122,7 +122,7 @@ impl World {
         (!self.is_old).then(|| self.dir())
     }
 
-    fn node(&mut self, ino: InodeId) -> Outcome<&mut Node> {
+    fn node(&mut self, ino: InodeId) -> ClientResult<&mut Node> {
         self.nodes.get_mut(&ino).ok_or_else(|| not_found("inode"))
     }
 
@@ -167,11 +167,11 @@ impl FakeCluster {
 
     /// Published content of a file; `None` if there is none.
     pub(super) fn content(&self, name: &str) -> Option<Vec<u8>> {
-        let world = self.0.lock();
-        let ino = world
+        let cluster_state = self.0.lock();
+        let ino = cluster_state
             .names
             .get(&(InodeId::ROOT, name.as_bytes().to_vec()))?;
-        let node = &world.nodes[ino];
+        let node = &cluster_state.nodes[ino];
         node.is_listed.then(|| node.content.to_vec())
     }
 
@@ -191,18 +191,18 @@ impl FakeCluster {
     }
 
     /// Makes all later publications fail; `None` ends that.
-    pub(super) fn fail_publish(&self, code: Option<ErrorCode>) {
-        self.0.lock().fail_publish = code;
+    pub(super) fn fail_commit(&self, code: Option<ErrorCode>) {
+        self.0.lock().fail_commit = code;
     }
 
     /// Makes all later saves publish without an answer, or ends that.
-    pub(super) fn lose_answers(&self, loses_answers: bool) {
-        self.0.lock().loses_answers = loses_answers;
+    pub(super) fn drop_responses(&self, drops_responses: bool) {
+        self.0.lock().drops_responses = drops_responses;
     }
 
     /// Holds back the answer to the next publication until the result is notified.
-    pub(super) fn hold_answer(&self) -> Arc<Notify> {
-        self.0.lock().answer.insert(Arc::default()).clone()
+    pub(super) fn delay_response(&self) -> Arc<Notify> {
+        self.0.lock().delayed_response.insert(Arc::default()).clone()
     }
 
     /// Makes all later requests for attributes fail; `None` ends that.
@@ -221,13 +221,13 @@ impl FakeCluster {
     }
 
     /// Makes the storage nodes answer only so many more reads.
-    pub(super) fn answer_reads(&self, count: usize) {
+    pub(super) fn limit_reads(&self, count: usize) {
         self.0.lock().reads_left = Some(count);
     }
 
     fn answers_read(&self) -> bool {
-        let mut world = self.0.lock();
-        let Some(left) = &mut world.reads_left else {
+        let mut cluster_state = self.0.lock();
+        let Some(left) = &mut cluster_state.reads_left else {
             return true;
         };
         let answers = *left > 0;
@@ -241,36 +241,36 @@ impl FakeCluster {
     }
 
     /// Makes the metadata nodes stop answering.
-    pub(super) fn go_away(&self) {
-        self.0.lock().is_away = true;
+    pub(super) fn make_unreachable(&self) {
+        self.0.lock().is_unreachable = true;
     }
 
     /// Waits until the metadata nodes answer, which is at once or never.
-    async fn answer(&self) {
-        if self.0.lock().is_away {
+    async fn wait_if_unreachable(&self) {
+        if self.0.lock().is_unreachable {
             std::future::pending::<()>().await;
         }
     }
 
     /// Ends the session of all writers.
     pub(super) fn end_session(&self) {
-        self.end_session_in_sleep();
-        self.hear();
+        self.end_session_unnoticed();
+        self.learn_session();
     }
 
     /// Ends the session of all writers while the machine is suspended, so that no mount has heard of it yet.
-    pub(super) fn end_session_in_sleep(&self) {
+    pub(super) fn end_session_unnoticed(&self) {
         self.0.lock().session += 1;
     }
 
-    fn hear(&self) {
-        let mut world = self.0.lock();
-        world.known_session = world.session;
+    fn learn_session(&self) {
+        let mut cluster_state = self.0.lock();
+        cluster_state.known_session = cluster_state.session;
     }
 
     /// How often attributes were requested since the last call of this function.
-    pub(super) fn take_asked(&self) -> usize {
-        std::mem::take(&mut self.0.lock().asked_attrs)
+    pub(super) fn take_getattr_count(&self) -> usize {
+        std::mem::take(&mut self.0.lock().getattr_count)
     }
 
     /// Makes an older metadata node the leader, or ends that.
@@ -288,7 +288,7 @@ impl FakeCluster {
         self.0.lock().nodes[&ino].attr.clone()
     }
 
-    fn note(&self, call: &'static str) {
+    fn record_call(&self, call: &'static str) {
         self.0.lock().log.push(call);
     }
 }
@@ -318,7 +318,7 @@ impl VersionReader for FakeReader {
     fn layout(&self) -> &Layout {
         &self.layout
     }
-    async fn read_at(&self, offset: u64, len: usize) -> Outcome<Vec<Bytes>> {
+    async fn read_at(&self, offset: u64, len: usize) -> ClientResult<Vec<Bytes>> {
         if !self.cluster.answers_read() {
             std::future::pending::<()>().await;
         }
@@ -327,7 +327,7 @@ impl VersionReader for FakeReader {
     fn seek(&self, offset: u64, what: Seek) -> Option<u64> {
         seek(self.content.len() as u64, offset, what)
     }
-    fn apart(&self) -> Self {
+    fn clone_cursor(&self) -> Self {
         self.clone()
     }
 }
@@ -353,7 +353,7 @@ struct WriterState {
     ended: bool,
     failure: Option<Error>,
     /// Versions published by saves whose answers were lost.
-    unanswered: Vec<FileId>,
+    unacknowledged: Vec<FileId>,
     /// What the last publication has told about the directory.
     dir: Option<Attr>,
 }
@@ -366,7 +366,7 @@ impl WriterState {
             attr,
             ended: false,
             failure: None,
-            unanswered: Vec::new(),
+            unacknowledged: Vec::new(),
             dir: None,
         }
     }
@@ -374,62 +374,62 @@ impl WriterState {
 
 impl FakeWriter {
     /// Makes the writer fail if its session has ended.
-    fn check(&self) -> Outcome<()> {
-        if self.has_ended() {
-            self.spoil("the session has ended");
+    fn check(&self) -> ClientResult<()> {
+        if self.is_session_expired() {
+            self.poison("the session has ended");
         }
         self.failure().map_or(Ok(()), Err)
     }
 
-    fn commit(&self, set: SetAttr) -> Outcome<Attr> {
+    fn apply_commit(&self, set: SetAttr) -> ClientResult<Attr> {
         let mut state = self.state.lock();
-        let mut world = self.cluster.0.lock();
-        let has_ended = (self.session != world.session).then_some(ErrorCode::SessionExpired);
-        if let Some(code) = world.fail_publish.or(has_ended) {
+        let mut cluster_state = self.cluster.0.lock();
+        let has_ended = (self.session != cluster_state.session).then_some(ErrorCode::SessionExpired);
+        if let Some(code) = cluster_state.fail_commit.or(has_ended) {
             let error = Error::new(code, "made to fail");
             // The writer of an empty file whose name belongs to another one can still be used.
             state.failure = Some(error.clone()).filter(|_| code != ErrorCode::AlreadyExists);
             return Err(error);
         }
-        let now = world.tick();
+        let now = cluster_state.tick();
         // A removed file lives on while somebody writes it.
         let removed = || {
-            world
+            cluster_state
                 .old
                 .iter()
                 .rev()
                 .find(|node| node.attr.ino == self.ino && !state.ended)
         };
-        let is_removed = !world.nodes.contains_key(&self.ino);
-        let mut node = world
+        let is_removed = !cluster_state.nodes.contains_key(&self.ino);
+        let mut node = cluster_state
             .nodes
             .get(&self.ino)
             .or_else(removed)
             .ok_or_else(|| not_found("inode"))?
             .clone();
-        world.old.push(node.clone());
+        cluster_state.old.push(node.clone());
         node.content = Arc::new(state.content.clone());
         node.attr.size = state.content.len() as u64;
         node.attr.mtime_ns = now;
         super::apply(&mut node.attr, set, now);
         node.attr.file_id = Some(FileId::random());
         if !std::mem::replace(&mut node.is_listed, true) && !is_removed {
-            state.dir = world.change_dir();
+            state.dir = cluster_state.change_dir();
         }
         state.dirty = false;
         node.attr.nlink = if is_removed { 0 } else { node.attr.nlink };
         state.attr = node.attr.clone();
         if is_removed {
-            world.old.push(node);
+            cluster_state.old.push(node);
         } else {
-            world.nodes.insert(self.ino, node);
+            cluster_state.nodes.insert(self.ino, node);
         }
         Ok(state.attr.clone())
     }
 
     fn end(&self, how: &'static str) {
         if !std::mem::replace(&mut self.state.lock().ended, true) {
-            self.cluster.note(how);
+            self.cluster.record_call(how);
         }
     }
 }
@@ -443,8 +443,8 @@ impl VersionWriter for FakeWriter {
         from_offset: u64,
         offset: u64,
         len: u64,
-    ) -> Outcome<u64> {
-        self.cluster.note("share");
+    ) -> ClientResult<u64> {
+        self.cluster.record_call("share");
         let whole = len - len % self.chunk_size();
         let bytes = slice(
             &from.content,
@@ -455,7 +455,7 @@ impl VersionWriter for FakeWriter {
         self.write_at(offset, &bytes).await?;
         Ok(bytes.len() as u64)
     }
-    async fn zero_range(&self, offset: u64, len: u64) -> Outcome<()> {
+    async fn zero_range(&self, offset: u64, len: u64) -> ClientResult<()> {
         let end = offset.saturating_add(len).min(self.size());
         self.write_at(
             offset,
@@ -463,10 +463,10 @@ impl VersionWriter for FakeWriter {
         )
         .await
     }
-    async fn seek(&self, offset: u64, what: Seek) -> Outcome<Option<u64>> {
+    async fn seek(&self, offset: u64, what: Seek) -> ClientResult<Option<u64>> {
         Ok(seek(self.size(), offset, what))
     }
-    async fn write_at(&self, offset: u64, data: &[u8]) -> Outcome<()> {
+    async fn write_at(&self, offset: u64, data: &[u8]) -> ClientResult<()> {
         self.check()?;
         let mut state = self.state.lock();
         let start = usize::try_from(offset).expect("small");
@@ -477,21 +477,21 @@ impl VersionWriter for FakeWriter {
         state.content[start..end].copy_from_slice(data);
         state.dirty = true;
         if std::mem::take(&mut state.ended) {
-            self.cluster.note("reopen");
+            self.cluster.record_call("reopen");
         }
         Ok(())
     }
-    async fn append(&self, data: &[u8]) -> Outcome<()> {
+    async fn append(&self, data: &[u8]) -> ClientResult<()> {
         self.write_at(self.size(), data).await
     }
-    async fn read_at(&self, offset: u64, len: usize) -> Outcome<Vec<Bytes>> {
+    async fn read_at(&self, offset: u64, len: usize) -> ClientResult<Vec<Bytes>> {
         if let Some(code) = self.cluster.0.lock().fail_reads {
             return Err(Error::new(code, "made to fail"));
         }
         self.check()?;
         Ok(slice(&self.state.lock().content, offset, len))
     }
-    async fn truncate(&self, size: u64) -> Outcome<()> {
+    async fn truncate(&self, size: u64) -> ClientResult<()> {
         self.check()?;
         let mut state = self.state.lock();
         state
@@ -512,7 +512,7 @@ impl VersionWriter for FakeWriter {
     fn take_dir(&self) -> Option<Attr> {
         self.state.lock().dir.take()
     }
-    fn spoil(&self, why: &str) {
+    fn poison(&self, why: &str) {
         self.state
             .lock()
             .failure
@@ -521,68 +521,68 @@ impl VersionWriter for FakeWriter {
     fn is_dirty(&self) -> bool {
         self.state.lock().dirty
     }
-    fn is_held(&self) -> bool {
+    fn has_lease(&self) -> bool {
         true
     }
-    async fn hold(&self) -> Outcome<()> {
+    async fn acquire_lease(&self) -> ClientResult<()> {
         Ok(())
     }
-    fn has_ended(&self) -> bool {
+    fn is_session_expired(&self) -> bool {
         self.session != self.cluster.0.lock().known_session
     }
-    fn may_have_ended(&self) -> bool {
+    fn session_may_be_expired(&self) -> bool {
         self.session != self.cluster.0.lock().session
     }
-    async fn confirm(&self) {
-        self.cluster.answer().await;
-        self.cluster.hear();
+    async fn verify_session(&self) {
+        self.cluster.wait_if_unreachable().await;
+        self.cluster.learn_session();
     }
     fn failure(&self) -> Option<Error> {
         self.state.lock().failure.clone()
     }
-    async fn publish(&self, set: SetAttr) -> Outcome<Attr> {
-        self.cluster.note("publish");
-        let outcome = self.commit(set);
-        let answer = self.cluster.0.lock().answer.take();
+    async fn commit(&self, set: SetAttr) -> ClientResult<Attr> {
+        self.cluster.record_call("publish");
+        let outcome = self.apply_commit(set);
+        let answer = self.cluster.0.lock().delayed_response.take();
         if let Some(answer) = answer {
             answer.notified().await;
         }
         outcome
     }
-    async fn save(
+    async fn background_commit(
         &self,
         _current: Option<FileId>,
         set: SetAttr,
         is_wanted: impl Fn() -> bool + Send,
-    ) -> Outcome<Option<Attr>> {
+    ) -> ClientResult<Option<Attr>> {
         let (failure, is_lost) = {
-            let world = self.cluster.0.lock();
-            (world.fail_publish, world.loses_answers)
+            let cluster_state = self.cluster.0.lock();
+            (cluster_state.fail_commit, cluster_state.drops_responses)
         };
         if is_lost {
             let before = self.attr().await;
-            let made = self.commit(set)?.file_id;
+            let made = self.apply_commit(set)?.file_id;
             let mut state = self.state.lock();
             state.attr = before;
             state.dirty = true;
-            state.unanswered.extend(made);
+            state.unacknowledged.extend(made);
             return Err(Error::new(ErrorCode::TimedOut, "no answer"));
         }
         match failure {
             Some(code) => Err(Error::new(code, "made to fail")),
-            None if self.is_dirty() && is_wanted() => self.publish(set).await.map(Some),
+            None if self.is_dirty() && is_wanted() => self.commit(set).await.map(Some),
             None => Ok(None),
         }
     }
-    async fn save_last(&self, current: Option<FileId>, set: SetAttr) -> Outcome<Option<Attr>> {
-        self.save(current, set, || true).await
+    async fn commit_before_takeover(&self, current: Option<FileId>, set: SetAttr) -> ClientResult<Option<Attr>> {
+        self.background_commit(current, set, || true).await
     }
-    fn may_have_saved(&self, version: FileId) -> bool {
-        self.state.lock().unanswered.contains(&version)
+    fn may_have_committed(&self, version: FileId) -> bool {
+        self.state.lock().unacknowledged.contains(&version)
     }
-    async fn publish_and_finish(&self, set: SetAttr) -> Outcome<Attr> {
-        self.cluster.note("publish_and_finish");
-        let attr = self.commit(set)?;
+    async fn commit_and_finish(&self, set: SetAttr) -> ClientResult<Attr> {
+        self.cluster.record_call("publish_and_finish");
+        let attr = self.apply_commit(set)?;
         self.state.lock().ended = true;
         Ok(attr)
     }
@@ -599,12 +599,12 @@ impl Backend for FakeCluster {
     type Writer = FakeWriter;
     type Pin = ();
 
-    async fn open_version(&self, version: FileId, _last: Attr) -> Outcome<FakeReader> {
-        let world = self.0.lock();
-        let node = world
+    async fn open_version(&self, version: FileId, _last: Attr) -> ClientResult<FakeReader> {
+        let cluster_state = self.0.lock();
+        let node = cluster_state
             .nodes
             .values()
-            .chain(&world.old)
+            .chain(&cluster_state.old)
             .find(|node| node.attr.file_id == Some(version));
         Ok(node
             .ok_or_else(|| not_found("version"))?
@@ -621,50 +621,50 @@ impl Backend for FakeCluster {
         ino: InodeId,
         request: LockRequest,
         _wait: bool,
-    ) -> Outcome<Option<Lock>> {
-        let mut world = self.0.lock();
-        if let Some(code) = world.fail_locks {
+    ) -> ClientResult<Option<Lock>> {
+        let mut cluster_state = self.0.lock();
+        if let Some(code) = cluster_state.fail_locks {
             return Err(Error::new(code, "made to fail"));
         }
-        let session = world.session;
-        world.locks.entry((ino, request.owner)).or_insert(session);
+        let session = cluster_state.session;
+        cluster_state.locks.entry((ino, request.owner)).or_insert(session);
         Ok(None)
     }
-    async fn test_lock(&self, _ino: InodeId, _request: LockRequest) -> Outcome<Option<Lock>> {
+    async fn test_lock(&self, _ino: InodeId, _request: LockRequest) -> ClientResult<Option<Lock>> {
         Ok(None)
     }
-    async fn give_up_lock(&self, ino: InodeId, request: LockRequest) {
-        self.note("unlock");
+    async fn unlock(&self, ino: InodeId, request: LockRequest) {
+        self.record_call("unlock");
         self.0.lock().locks.remove(&(ino, request.owner));
     }
-    async fn take_back_lock(&self, _ino: InodeId, _request: LockRequest) {
-        self.note("take back");
+    async fn revoke_lock(&self, _ino: InodeId, _request: LockRequest) {
+        self.record_call("take back");
     }
     fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
         self.0.lock().locks.contains_key(&(ino, request.owner))
     }
     fn has_lost_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        let world = self.0.lock();
-        world
+        let cluster_state = self.0.lock();
+        cluster_state
             .locks
             .get(&(ino, request.owner))
-            .is_some_and(|session| *session != world.session)
+            .is_some_and(|session| *session != cluster_state.session)
     }
 
-    async fn lookup_published(&self, parent: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
+    async fn lookup_committed(&self, parent: InodeId, name: &[u8]) -> ClientResult<Option<Attr>> {
         Ok(self.lookup(parent, name).await.ok())
     }
-    async fn lookup(&self, parent: InodeId, name: &[u8]) -> Outcome<Attr> {
-        let world = self.0.lock();
-        let ino = world
+    async fn lookup(&self, parent: InodeId, name: &[u8]) -> ClientResult<Attr> {
+        let cluster_state = self.0.lock();
+        let ino = cluster_state
             .names
             .get(&(parent, name.to_vec()))
             .ok_or_else(|| not_found("name"))?;
-        Ok(world.nodes[ino].attr.clone())
+        Ok(cluster_state.nodes[ino].attr.clone())
     }
-    async fn getattr(&self, ino: InodeId) -> Outcome<Attr> {
-        self.answer().await;
-        self.0.lock().asked_attrs += 1;
+    async fn getattr(&self, ino: InodeId) -> ClientResult<Attr> {
+        self.wait_if_unreachable().await;
+        self.0.lock().getattr_count += 1;
         if let Some(code) = self.0.lock().fail_getattr {
             return Err(Error::new(code, "getattr"));
         }
@@ -673,10 +673,10 @@ impl Backend for FakeCluster {
         }
         Ok(self.0.lock().node(ino)?.attr.clone())
     }
-    async fn setattr(&self, ino: InodeId, change: SetAttr) -> Outcome<Attr> {
-        let mut world = self.0.lock();
-        let now_ns = world.tick();
-        let attr = &mut world.node(ino)?.attr;
+    async fn setattr(&self, ino: InodeId, change: SetAttr) -> ClientResult<Attr> {
+        let mut cluster_state = self.0.lock();
+        let now_ns = cluster_state.tick();
+        let attr = &mut cluster_state.node(ino)?.attr;
         attr.mode = change.mode.unwrap_or(attr.mode);
         attr.mtime_ns = change.mtime.map_or(attr.mtime_ns, |time| time.at(now_ns));
         Ok(attr.clone())
@@ -687,18 +687,18 @@ impl Backend for FakeCluster {
         after: &[u8],
         limit: u32,
         with_attrs: bool,
-    ) -> Outcome<DirPage> {
+    ) -> ClientResult<DirPage> {
         // Small pages, so that tests cover several of them.
         let limit = (limit as usize).min(3);
-        let world = self.0.lock();
-        let mut entries: Vec<DirEntry> = world
+        let cluster_state = self.0.lock();
+        let mut entries: Vec<DirEntry> = cluster_state
             .names
             .iter()
             .filter(|((parent, name), ino)| {
-                *parent == InodeId::ROOT && name.as_slice() > after && world.nodes[ino].is_listed
+                *parent == InodeId::ROOT && name.as_slice() > after && cluster_state.nodes[ino].is_listed
             })
             .map(|((_, name), ino)| {
-                let attr = &world.nodes[ino].attr;
+                let attr = &cluster_state.nodes[ino].attr;
                 DirEntry {
                     name: name.clone(),
                     ino: *ino,
@@ -715,19 +715,19 @@ impl Backend for FakeCluster {
             parent: ino,
         })
     }
-    async fn readlink(&self, _ino: InodeId) -> Outcome<Vec<u8>> {
+    async fn readlink(&self, _ino: InodeId) -> ClientResult<Vec<u8>> {
         Err(not_found("link"))
     }
-    async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Outcome<Vec<u8>> {
-        let mut world = self.0.lock();
-        world
+    async fn getxattr(&self, ino: InodeId, name: &[u8]) -> ClientResult<Vec<u8>> {
+        let mut cluster_state = self.0.lock();
+        cluster_state
             .node(ino)?
             .xattrs
             .get(name)
             .cloned()
             .ok_or_else(|| Error::new(ErrorCode::NoAttribute, "none"))
     }
-    async fn listxattr(&self, ino: InodeId) -> Outcome<Vec<Vec<u8>>> {
+    async fn listxattr(&self, ino: InodeId) -> ClientResult<Vec<Vec<u8>>> {
         Ok(self.0.lock().node(ino)?.xattrs.keys().cloned().collect())
     }
     async fn setxattr(
@@ -737,7 +737,7 @@ impl Backend for FakeCluster {
         value: &[u8],
         _create: bool,
         _replace: bool,
-    ) -> Outcome<()> {
+    ) -> ClientResult<()> {
         self.0
             .lock()
             .node(ino)?
@@ -745,24 +745,24 @@ impl Backend for FakeCluster {
             .insert(name.to_vec(), value.to_vec());
         Ok(())
     }
-    async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Outcome<()> {
+    async fn removexattr(&self, ino: InodeId, name: &[u8]) -> ClientResult<()> {
         self.0.lock().node(ino)?.xattrs.remove(name);
         Ok(())
     }
-    async fn statfs(&self) -> Outcome<StatFs> {
-        self.answer().await;
+    async fn statfs(&self) -> ClientResult<StatFs> {
+        self.wait_if_unreachable().await;
         Ok(StatFs {
             capacity_bytes: 1000,
             ..StatFs::default()
         })
     }
-    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> Outcome<CreatedFile> {
-        let mut world = self.0.lock();
-        if let Some(ino) = world.names.get(&(parent, name.to_vec())) {
+    async fn create(&self, parent: InodeId, name: &[u8], file: NewFile) -> ClientResult<CreatedFile> {
+        let mut cluster_state = self.0.lock();
+        if let Some(ino) = cluster_state.names.get(&(parent, name.to_vec())) {
             if file.exclusive {
                 return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
             }
-            let attr = world.nodes[ino].attr.clone();
+            let attr = cluster_state.nodes[ino].attr.clone();
             return Ok(CreatedFile {
                 attr,
                 file_id: None,
@@ -771,9 +771,9 @@ impl Backend for FakeCluster {
                 dir: None,
             });
         }
-        let attr = world.add(FileKind::File, file.mode, false);
-        world.names.insert((parent, name.to_vec()), attr.ino);
-        let dir = world.change_dir();
+        let attr = cluster_state.add(FileKind::File, file.mode, false);
+        cluster_state.names.insert((parent, name.to_vec()), attr.ino);
+        let dir = cluster_state.change_dir();
         Ok(CreatedFile {
             attr,
             file_id: Some(FileId::random()),
@@ -789,13 +789,13 @@ impl Backend for FakeCluster {
         mode: u32,
         _uid: u32,
         _gid: u32,
-    ) -> Outcome<Attr> {
-        let mut world = self.0.lock();
-        if world.names.contains_key(&(parent, name.to_vec())) {
+    ) -> ClientResult<Attr> {
+        let mut cluster_state = self.0.lock();
+        if cluster_state.names.contains_key(&(parent, name.to_vec())) {
             return Err(Error::new(ErrorCode::AlreadyExists, "exists"));
         }
-        let attr = world.add(FileKind::Directory, mode, true);
-        world.names.insert((parent, name.to_vec()), attr.ino);
+        let attr = cluster_state.add(FileKind::Directory, mode, true);
+        cluster_state.names.insert((parent, name.to_vec()), attr.ino);
         Ok(attr)
     }
     async fn symlink(
@@ -805,38 +805,38 @@ impl Backend for FakeCluster {
         _target: &[u8],
         _uid: u32,
         _gid: u32,
-    ) -> Outcome<Attr> {
-        let mut world = self.0.lock();
-        let attr = world.add(FileKind::Symlink, 0o777, true);
-        world.names.insert((parent, name.to_vec()), attr.ino);
+    ) -> ClientResult<Attr> {
+        let mut cluster_state = self.0.lock();
+        let attr = cluster_state.add(FileKind::Symlink, 0o777, true);
+        cluster_state.names.insert((parent, name.to_vec()), attr.ino);
         Ok(attr)
     }
-    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> Outcome<Attr> {
-        let mut world = self.0.lock();
-        let attr = world.add(node.kind, node.mode, true);
-        world.names.insert((parent, name.to_vec()), attr.ino);
+    async fn mknod(&self, parent: InodeId, name: &[u8], node: NewNode) -> ClientResult<Attr> {
+        let mut cluster_state = self.0.lock();
+        let attr = cluster_state.add(node.kind, node.mode, true);
+        cluster_state.names.insert((parent, name.to_vec()), attr.ino);
         Ok(attr)
     }
-    async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> Outcome<Attr> {
-        let mut world = self.0.lock();
-        world.names.insert((parent, name.to_vec()), ino);
-        Ok(world.node(ino)?.attr.clone())
+    async fn link(&self, ino: InodeId, parent: InodeId, name: &[u8]) -> ClientResult<Attr> {
+        let mut cluster_state = self.0.lock();
+        cluster_state.names.insert((parent, name.to_vec()), ino);
+        Ok(cluster_state.node(ino)?.attr.clone())
     }
-    async fn unlink(&self, parent: InodeId, name: &[u8]) -> Outcome<(Attr, Option<Attr>)> {
-        let mut world = self.0.lock();
-        let ino = world
+    async fn unlink(&self, parent: InodeId, name: &[u8]) -> ClientResult<(Attr, Option<Attr>)> {
+        let mut cluster_state = self.0.lock();
+        let ino = cluster_state
             .names
             .remove(&(parent, name.to_vec()))
             .ok_or_else(|| not_found("name"))?;
-        let node = world.nodes.remove(&ino).ok_or_else(|| not_found("inode"))?;
+        let node = cluster_state.nodes.remove(&ino).ok_or_else(|| not_found("inode"))?;
         let attr = Attr {
             nlink: 0,
             ..node.attr.clone()
         };
-        world.old.push(node);
-        Ok((attr, world.change_dir()))
+        cluster_state.old.push(node);
+        Ok((attr, cluster_state.change_dir()))
     }
-    async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Outcome<()> {
+    async fn rmdir(&self, parent: InodeId, name: &[u8]) -> ClientResult<()> {
         self.unlink(parent, name).await.map(drop)
     }
     async fn rename(
@@ -846,25 +846,25 @@ impl Backend for FakeCluster {
         new_parent: InodeId,
         new_name: &[u8],
         _flags: RenameFlags,
-    ) -> Outcome<()> {
-        let mut world = self.0.lock();
-        let ino = world
+    ) -> ClientResult<()> {
+        let mut cluster_state = self.0.lock();
+        let ino = cluster_state
             .names
             .remove(&(parent, name.to_vec()))
             .ok_or_else(|| not_found("name"))?;
-        if let Some(replaced) = world.names.insert((new_parent, new_name.to_vec()), ino) {
-            world.nodes.remove(&replaced);
+        if let Some(replaced) = cluster_state.names.insert((new_parent, new_name.to_vec()), ino) {
+            cluster_state.nodes.remove(&replaced);
         }
         Ok(())
     }
-    async fn open_reader(&self, ino: InodeId) -> Outcome<FakeReader> {
-        let mut world = self.0.lock();
-        world.opened_readers += 1;
-        let node = world.node(ino)?;
+    async fn open_reader(&self, ino: InodeId) -> ClientResult<FakeReader> {
+        let mut cluster_state = self.0.lock();
+        cluster_state.opened_readers += 1;
+        let node = cluster_state.node(ino)?;
         let file_id = node.attr.file_id.ok_or_else(|| not_found("version"))?;
         Ok(node.read(self, file_id))
     }
-    async fn open_new_writer(&self, created: &CreatedFile) -> Outcome<FakeWriter> {
+    async fn open_new_writer(&self, created: &CreatedFile) -> ClientResult<FakeWriter> {
         assert!(
             created.file_id.is_some(),
             "a new file has a pending version"
@@ -877,8 +877,8 @@ impl Backend for FakeCluster {
             state: Mutex::new(state),
         })
     }
-    async fn open_writer(&self, ino: InodeId, truncate: bool) -> Outcome<FakeWriter> {
-        self.note("open_writer");
+    async fn open_writer(&self, ino: InodeId, truncate: bool) -> ClientResult<FakeWriter> {
+        self.record_call("open_writer");
         {
             let (now, most) = &mut self.0.lock().opening;
             *now += 1;
@@ -886,12 +886,12 @@ impl Backend for FakeCluster {
         }
         // Whoever else is ready goes first, as if this took its time.
         tokio::task::yield_now().await;
-        let mut world = self.0.lock();
-        world.opening.0 -= 1;
-        if let Some(code) = world.fail_open_writer {
+        let mut cluster_state = self.0.lock();
+        cluster_state.opening.0 -= 1;
+        if let Some(code) = cluster_state.fail_open_writer {
             return Err(Error::new(code, "made to fail"));
         }
-        let node = world.node(ino)?;
+        let node = cluster_state.node(ino)?;
         let content = if truncate {
             Vec::new()
         } else {
@@ -899,8 +899,8 @@ impl Backend for FakeCluster {
         };
         let is_dirty = truncate || node.attr.file_id.is_none();
         let state = WriterState::new(node.attr.clone(), content, is_dirty);
-        let session = world.session;
-        drop(world);
+        let session = cluster_state.session;
+        drop(cluster_state);
         Ok(FakeWriter {
             cluster: self.clone(),
             session,
@@ -908,7 +908,7 @@ impl Backend for FakeCluster {
             state: Mutex::new(state),
         })
     }
-    async fn layout(&self, ino: InodeId) -> Outcome<(Attr, Layout, Vec<NodeAddress>)> {
+    async fn layout(&self, ino: InodeId) -> ClientResult<(Attr, Layout, Vec<NodeAddress>)> {
         let reader = self.open_reader(ino).await?;
         Ok((reader.attr, reader.layout, Vec::new()))
     }

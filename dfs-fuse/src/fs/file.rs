@@ -17,15 +17,15 @@ use dfs_common::{
 use tokio::{sync::RwLockReadGuard, time::timeout};
 
 use super::{
-    Fs,
+    FileSystem,
     backend::{Backend, VersionReader as _, VersionWriter},
     cancellation,
-    changers::Changers,
+    dirty_owners::HandleWriters,
     error::Error,
-    follow::Version,
-    handover::{HandoverEntry, HandoverRecord, LastAttr},
-    inode::{OpenInode, Role, Slot, reader_version},
-    pages::Caching,
+    tail_follow::ReadVersion,
+    takeover::{CheckpointEntry, CheckpointRecord, LastAttr},
+    inode::{OpenInode, AccessMode, WriterSlot, reader_version},
+    page_cache::CacheMode,
 };
 
 /// How long a reader waits for unpublished bytes that a program on the same mount has written after the end of its
@@ -33,38 +33,38 @@ use super::{
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open file.
-pub(crate) enum Handle<B: Backend> {
+pub(crate) enum FileHandleState<B: Backend> {
     /// Opened for reading.
     Read {
         inode: Arc<OpenInode<B>>,
         /// The open version. Not set while the file was never published and is read through its writer.
-        version: OnceLock<Arc<Version<B::Reader>>>,
+        version: OnceLock<Arc<ReadVersion<B::Reader>>>,
         /// Whether the kernel has to drop its cached pages, and has not confirmed that with a read.
         is_unconfirmed: AtomicBool,
         /// The version that a previous process had open, until it is opened again.
-        inherited: Option<Inherited<B>>,
+        inherited: Option<InheritedVersion<B>>,
         number: u64,
-        recorded: HandoverEntry,
+        recorded: CheckpointEntry,
     },
     /// Opened for writing, perhaps also for reading.
     Write {
         inode: Arc<OpenInode<B>>,
-        changers: Changers,
+        writers: HandleWriters,
         number: u64,
         /// Whether it was opened with `O_APPEND`.
         appends: bool,
-        recorded: HandoverEntry,
+        recorded: CheckpointEntry,
     },
     /// Unpublished bytes written through this handle were lost with a previous process. The handle can only be closed.
     Lost {
         inode: Arc<OpenInode<B>>,
         /// Removes the record on drop.
-        _recorded: HandoverEntry,
+        _recorded: CheckpointEntry,
     },
 }
 
 /// A version that a previous process had open.
-pub(crate) struct Inherited<B: Backend> {
+pub(crate) struct InheritedVersion<B: Backend> {
     /// Attributes for the case that the file has no name any more.
     pub(super) last: Attr,
     pub(super) version: FileId,
@@ -73,7 +73,7 @@ pub(crate) struct Inherited<B: Backend> {
     pub(super) _pin: B::Pin,
 }
 
-impl<B: Backend> Handle<B> {
+impl<B: Backend> FileHandleState<B> {
     pub(super) fn inode(&self) -> &Arc<OpenInode<B>> {
         match self {
             Self::Read { inode, .. } | Self::Write { inode, .. } | Self::Lost { inode, .. } => {
@@ -84,12 +84,12 @@ impl<B: Backend> Handle<B> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Opened {
+pub(crate) struct OpenReply {
     pub(crate) handle: u64,
     /// How the kernel may use its page cache.
-    pub(crate) caching: Caching,
+    pub(crate) caching: CacheMode,
     /// Whether the size that the kernel got last belongs to the opened version.
-    pub(crate) is_size_told: bool,
+    pub(crate) is_size_current: bool,
     /// Whether the kernel has to send FLUSH on close.
     pub(crate) wants_flush: bool,
 }
@@ -155,14 +155,14 @@ impl WriteOffset {
 async fn write_to<B: Backend>(
     inode: &OpenInode<B>,
     writer: &B::Writer,
-    place: WriteOffset,
+    position: WriteOffset,
     data: &[u8],
 ) -> Result<(), Error> {
-    match place {
+    match position {
         WriteOffset::At(offset) => {
             writer.write_at(offset, data).await?;
             if offset.saturating_add(data.len() as u64) >= writer.size() {
-                inode.filled();
+                inode.on_write_to_end();
             }
         }
         WriteOffset::End => writer.append(data).await?,
@@ -177,7 +177,7 @@ async fn write_to<B: Backend>(
     Ok(())
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     pub(crate) async fn create(
         &self,
         parent: InodeId,
@@ -185,7 +185,7 @@ impl<B: Backend> Fs<B> {
         mode: u32,
         owner: (u32, u32),
         open: OpenMode,
-    ) -> Result<(Attr, Opened), Error> {
+    ) -> Result<(Attr, OpenReply), Error> {
         let file = NewFile {
             mode: mode & 0o7777,
             uid: owner.0,
@@ -194,7 +194,7 @@ impl<B: Backend> Fs<B> {
         };
         let create = || async {
             let created = self.backend.create(parent, name, file).await?;
-            match created.existed && self.is_left_behind(&created.attr) {
+            match created.existed && self.is_failed_create(&created.attr) {
                 true => Err(dfs_client::Error::new(
                     ErrorCode::AlreadyExists,
                     "the name belongs to a file whose create failed",
@@ -202,30 +202,30 @@ impl<B: Backend> Fs<B> {
                 false => Ok(created),
             }
         };
-        let mark = self.coherence.mark();
-        let created = self.occupy(parent, name, create).await?;
+        let seq = self.cache.change_seq();
+        let created = self.create_with_retry(parent, name, create).await?;
         let ino = created.attr.ino;
         if created.existed {
             // The kernel believed that the name was unused, so it has not checked whether this user may open the
             // existing file. ESTALE makes it look up the name again. Root needs no check.
             if created.attr.kind != FileKind::File || owner.0 != 0 {
-                return Err(Error::refused(libc::ESTALE, "the name was created concurrently"));
+                return Err(Error::rejected(libc::ESTALE, "the name was created concurrently"));
             }
             let opened =
                 self.open(ino, open)
                     .await
                     .map_err(|error| match error.is_not_found() {
-                        true => Error::refused(libc::ESTALE, "the existing file was removed concurrently"),
+                        true => Error::rejected(libc::ESTALE, "the existing file was removed concurrently"),
                         false => error,
                     })?;
-            return Ok((self.patched(created.attr), opened));
+            return Ok((self.with_uncommitted(created.attr), opened));
         }
         let writer = self.backend.open_new_writer(&created).await?;
         // After an early answer the file must not become visible: somebody could open it and lose what they write.
         cancellation::check()?;
-        let inode = self.inodes.acquire(ino, Role::Write);
+        let inode = self.inodes.acquire(ino, AccessMode::Write);
         if !open.append {
-            inode.set_created_otherwise();
+            inode.mark_non_append();
         }
         let prepared = inode.install_new(writer, created.attr.clone()).await;
         let handle = match prepared.and_then(|()| self.write_handle(&inode, None, open.append)) {
@@ -236,22 +236,22 @@ impl<B: Backend> Fs<B> {
                 return Err(error);
             }
         };
-        self.coherence
-            .dir_changed_here(parent, Some(mark), created.dir);
-        self.pending.lock().insert(parent, name, ino);
-        self.written.lock().insert(parent, name, ino);
+        self.cache
+            .record_local_dir_change(parent, Some(seq), created.dir);
+        self.uncommitted_names.lock().insert(parent, name, ino);
+        self.created_names.lock().insert(parent, name, ino);
         Ok((
             created.attr,
-            Opened {
+            OpenReply {
                 handle,
-                caching: Caching::Bypass,
-                is_size_told: false,
+                caching: CacheMode::Bypass,
+                is_size_current: false,
                 wants_flush: true,
             },
         ))
     }
 
-    pub(crate) async fn open(&self, ino: InodeId, mode: OpenMode) -> Result<Opened, Error> {
+    pub(crate) async fn open(&self, ino: InodeId, mode: OpenMode) -> Result<OpenReply, Error> {
         if mode.write || mode.truncate {
             self.open_write(ino, mode).await
         } else {
@@ -260,35 +260,35 @@ impl<B: Backend> Fs<B> {
     }
 
     /// With the option `write_once`, fails if the content of `ino` is published.
-    async fn check_unpublished(&self, ino: InodeId) -> Result<(), Error> {
+    async fn check_write_once(&self, ino: InodeId) -> Result<(), Error> {
         if !self.options.write_once
             || self
                 .inodes
                 .get(ino)
-                .is_some_and(|inode| inode.is_unpublished_writer())
+                .is_some_and(|inode| inode.is_new_uncommitted())
         {
             return Ok(());
         }
         if self.backend.getattr(ino).await?.file_id.is_none() {
             return Ok(());
         }
-        if self.refused.lock().put(ino, ()).is_none() {
+        if self.logged_rejections.lock().put(ino, ()).is_none() {
             tracing::warn!(
                 ino = ino.0,
                 "rejected a write to a committed file with EPERM because of -o write_once; \
                  write a new file and rename it over the old one, or mount without write_once"
             );
         }
-        Err(Error::refused(
+        Err(Error::rejected(
             libc::EPERM,
             "the file is committed and the mount is write_once",
         ))
     }
 
-    async fn open_write(&self, ino: InodeId, mode: OpenMode) -> Result<Opened, Error> {
-        self.check_unpublished(ino).await?;
-        let inode = self.inodes.acquire(ino, Role::Write);
-        self.pages.lock().soil(ino);
+    async fn open_write(&self, ino: InodeId, mode: OpenMode) -> Result<OpenReply, Error> {
+        self.check_write_once(ino).await?;
+        let inode = self.inodes.acquire(ino, AccessMode::Write);
+        self.pages.lock().mark_stale(ino);
         let prepared = match mode {
             OpenMode { truncate: true, .. } => {
                 inode.truncate_at_open(&self.backend).await.map(|()| None)
@@ -300,10 +300,10 @@ impl<B: Backend> Fs<B> {
                 if mode.truncate {
                     inode.set_changed_by(handle);
                 }
-                Ok(Opened {
+                Ok(OpenReply {
                     handle,
-                    caching: Caching::Bypass,
-                    is_size_told: false,
+                    caching: CacheMode::Bypass,
+                    is_size_current: false,
                     wants_flush: true,
                 })
             }
@@ -338,7 +338,7 @@ impl<B: Backend> Fs<B> {
         version: Option<Arc<B::Reader>>,
         appends: bool,
     ) -> Result<u64, Error> {
-        let handle = self.handles.number();
+        let handle = self.handles.allocate();
         let id = version.as_deref().map(reader_version::<B>);
         let last = inode
             .known_attr()
@@ -347,7 +347,7 @@ impl<B: Backend> Fs<B> {
             .unwrap_or_default();
         let ino = inode.ino;
         let misses_append = false;
-        let record = HandoverRecord::Write {
+        let record = CheckpointRecord::Write {
             handle,
             ino,
             appends,
@@ -355,17 +355,17 @@ impl<B: Backend> Fs<B> {
             version: id,
             last,
         };
-        let recorded = self.handover_log.add(record)?;
+        let recorded = self.checkpoint_log.add(record)?;
         let inode = Arc::clone(inode);
         if let Some(version) = version {
-            inode.keep_version(handle, version);
+            inode.pin_version(handle, version);
         }
-        let changers = Changers::default();
+        let writers = HandleWriters::default();
         self.handles.insert(
             handle,
-            Handle::Write {
+            FileHandleState::Write {
                 inode,
-                changers,
+                writers,
                 number: handle,
                 appends,
                 recorded,
@@ -375,8 +375,8 @@ impl<B: Backend> Fs<B> {
         Ok(handle)
     }
 
-    async fn open_read(&self, ino: InodeId, opener: u32) -> Result<Opened, Error> {
-        let inode = self.inodes.acquire(ino, Role::Read);
+    async fn open_read(&self, ino: InodeId, opener: u32) -> Result<OpenReply, Error> {
+        let inode = self.inodes.acquire(ino, AccessMode::Read);
         let opened = self.open_version(&inode, opener).await;
         if opened.is_err() {
             self.inodes.release_read(&inode);
@@ -384,54 +384,54 @@ impl<B: Backend> Fs<B> {
         opened
     }
 
-    async fn open_version(&self, inode: &Arc<OpenInode<B>>, opener: u32) -> Result<Opened, Error> {
-        let mark = self.coherence.mark();
+    async fn open_version(&self, inode: &Arc<OpenInode<B>>, opener: u32) -> Result<OpenReply, Error> {
+        let seq = self.cache.change_seq();
         // A program that writes the file expects to read what it has written. Without a version, the handle reads that. If
         // it is lost, the program gets what was there before.
         let is_readable = |writer: Arc<B::Writer>| {
-            writer.is_dirty() && writer.failure().is_none() && !writer.has_ended()
+            writer.is_dirty() && writer.failure().is_none() && !writer.is_session_expired()
         };
         let is_own =
-            || inode.writer_now().is_some_and(is_readable) && self.holds_another(opener, inode.ino);
-        let opened = match inode.is_unpublished_writer() || is_own() {
+            || inode.writer_now().is_some_and(is_readable) && self.has_other_writable_fd(opener, inode.ino);
+        let opened = match inode.is_new_uncommitted() || is_own() {
             true => None,
             false => inode.open_latest(&self.backend).await?,
         };
-        let mut caching = Caching::Bypass;
+        let mut caching = CacheMode::Bypass;
         let mut version = None;
-        let mut is_size_told = false;
+        let mut is_size_current = false;
         if let Some((reader, attr)) = opened {
             inode.refresh(&attr, false);
             let id = reader_version::<B>(&reader);
             let mut pages = self.pages.lock();
             // While there are unpublished changes, the kernel has the size of the writer.
             caching = if inode.is_growing() {
-                Caching::Bypass
+                CacheMode::Bypass
             } else {
                 pages.open(inode.ino, id)
             };
-            is_size_told = pages.is_told(inode.ino, id);
+            is_size_current = pages.is_size_current(inode.ino, id);
             // Under the lock of `pages`, so that no reader changes the shared version in between.
             version = Some(match caching {
-                Caching::Bypass => {
-                    Arc::new(Version::new(OpenInode::<B>::apart(reader), false, mark))
+                CacheMode::Bypass => {
+                    Arc::new(ReadVersion::new(OpenInode::<B>::clone_cursor(reader), false, seq))
                 }
-                Caching::Keep | Caching::Fresh => inode.share(reader, mark),
+                CacheMode::Keep | CacheMode::Fresh => inode.share(reader, seq),
             });
         }
-        let handle = self.handles.number();
-        let record = HandoverRecord::Read {
+        let handle = self.handles.allocate();
+        let record = CheckpointRecord::Read {
             handle,
             ino: inode.ino,
             version: version.as_ref().map(|version| version.id()),
-            is_cached: caching != Caching::Bypass,
+            is_cached: caching != CacheMode::Bypass,
             last: inode
                 .known_attr()
                 .as_ref()
                 .map(LastAttr::of)
                 .unwrap_or_default(),
         };
-        let recorded = match self.handover_log.add(record) {
+        let recorded = match self.checkpoint_log.add(record) {
             Ok(recorded) => recorded,
             Err(error) => {
                 if let Some(version) = version.filter(|version| version.is_cached()) {
@@ -440,20 +440,20 @@ impl<B: Backend> Fs<B> {
                 return Err(error);
             }
         };
-        let read = Handle::Read {
+        let read = FileHandleState::Read {
             inode: Arc::clone(inode),
             version: version.map_or_else(OnceLock::new, OnceLock::from),
-            is_unconfirmed: AtomicBool::new(caching == Caching::Fresh),
+            is_unconfirmed: AtomicBool::new(caching == CacheMode::Fresh),
             inherited: None,
             number: handle,
             recorded,
         };
         self.handles.insert(handle, read);
         failpoint::hit(Failpoint::HandleRecorded);
-        Ok(Opened {
+        Ok(OpenReply {
             handle,
             caching,
-            is_size_told,
+            is_size_current,
             wants_flush: false,
         })
     }
@@ -469,7 +469,7 @@ impl<B: Backend> Fs<B> {
         len: usize,
     ) -> Result<Vec<Bytes>, Error> {
         let handle = self.file(number)?;
-        if let Handle::Write { inode, .. } = &*handle
+        if let FileHandleState::Write { inode, .. } = &*handle
             && inode.cached().is_some()
             && inode.writer_now().is_none()
             && let Err(error) = inode.writer(&self.backend).await
@@ -477,7 +477,7 @@ impl<B: Backend> Fs<B> {
             // Without a writer, readers of an older version would report a size that cuts off the mapping.
             tracing::debug!(ino = inode.ino.0, %error, "cannot open a writer for a mapped file");
         }
-        if let Handle::Read { inode, .. } = &*handle
+        if let FileHandleState::Read { inode, .. } = &*handle
             && let Some(writer) = inode
                 .mapped_writer()
                 .filter(|writer| inode.is_mapped() && offset < writer.size())
@@ -487,7 +487,7 @@ impl<B: Backend> Fs<B> {
         }
         let mut bytes = self.read(number, offset, len).await?;
         let read = bytes.iter().map(Bytes::len).sum::<usize>();
-        let Handle::Read { inode, version, .. } = &*handle else {
+        let FileHandleState::Read { inode, version, .. } = &*handle else {
             return Ok(bytes);
         };
         let Some(version) = version.get().filter(|_| read < len) else {
@@ -507,7 +507,7 @@ impl<B: Backend> Fs<B> {
             return Ok(bytes);
         }
         if let Some(writer) = inode
-            .lengthens(version.id())
+            .writer_extending(version.id())
             .filter(|writer| writer.size() > offset)
         {
             match timeout(WRITER_TIMEOUT, writer.read_at(offset, len)).await {
@@ -537,8 +537,8 @@ impl<B: Backend> Fs<B> {
             return;
         };
         match &*handle {
-            Handle::Write { inode, .. } => inode.set_mapped(),
-            Handle::Read {
+            FileHandleState::Write { inode, .. } => inode.set_mapped(),
+            FileHandleState::Read {
                 inode,
                 version,
                 inherited,
@@ -549,10 +549,10 @@ impl<B: Backend> Fs<B> {
                     .get()
                     .map_or(inherited.is_none(), |version| !version.is_cached());
                 if is_foreign && inode.foreign_fault() {
-                    self.coherence.forget_attr(inode.ino);
+                    self.cache.invalidate_attr(inode.ino);
                 }
             }
-            Handle::Lost { .. } => {}
+            FileHandleState::Lost { .. } => {}
         }
     }
 
@@ -563,7 +563,7 @@ impl<B: Backend> Fs<B> {
         len: usize,
     ) -> Result<Vec<Bytes>, Error> {
         let handle = self.file(number)?;
-        if let Handle::Read {
+        if let FileHandleState::Read {
             inode,
             is_unconfirmed,
             ..
@@ -577,58 +577,58 @@ impl<B: Backend> Fs<B> {
             // The read goes beyond the end of the version, but there may be a longer one. The kernel may know its size;
             // without page cache it asks for no size at all.
             let size = version.size();
-            let may_go_on = || match version.is_cached() {
+            let may_have_grown = || match version.is_cached() {
                 true => self.may_have_changed(inode, &version),
                 false => offset >= size && Self::appending(inode, &version).is_none(),
             };
-            if offset.saturating_add(len as u64) > size && may_go_on() {
+            if offset.saturating_add(len as u64) > size && may_have_grown() {
                 self.follow(inode.ino, &version, None).await;
             }
             return self.read_version(inode, &version, offset, len).await;
         }
         let inode = handle.inode();
-        if let Some(version) = self.kept_version(number, &handle).await? {
-            inode.set_reading(number, Some(&version));
+        if let Some(version) = self.pinned_version(number, &handle).await? {
+            inode.record_read(number, Some(&version));
             return Ok(version.read_at(offset, len).await?);
         }
         if let Some(writer) = inode.slot_in_use(&self.backend).await?.as_ref() {
-            if matches!(*handle, Handle::Write { .. }) {
-                inode.set_reading(number, None);
+            if matches!(*handle, FileHandleState::Write { .. }) {
+                inode.record_read(number, None);
             }
             return Ok(writer.read_at(offset, len).await?);
         }
-        let Some(published) = self.published_for(number, &handle).await? else {
+        let Some(committed) = self.committed_for(number, &handle).await? else {
             return Ok(Vec::new());
         };
-        if let Handle::Write { .. } = &*handle {
-            inode.set_reading(number, Some(&published));
+        if let FileHandleState::Write { .. } = &*handle {
+            inode.record_read(number, Some(&committed));
         }
-        Ok(published.read_at(offset, len).await?)
+        Ok(committed.read_at(offset, len).await?)
     }
 
     /// Whether a newer version than that of a reader may exist.
-    fn may_have_changed(&self, inode: &OpenInode<B>, version: &Version<B::Reader>) -> bool {
+    fn may_have_changed(&self, inode: &OpenInode<B>, version: &ReadVersion<B::Reader>) -> bool {
         inode
             .known_attr()
             .is_some_and(|known| known.file_id != Some(version.id()))
-            || self.coherence.has_changed(version.asked(), &[inode.ino])
+            || self.cache.has_changed(version.requested_at(), &[inode.ino])
     }
 
     /// To be called after a write has extended a file beyond `size` bytes, before the kernel is answered. The last
     /// cached page still contains zeros after the old end and has to be dropped. The caller must not hold the writer's
     /// slot, because this waits for reads in progress.
-    async fn lengthened(&self, inode: &OpenInode<B>, size: u64) {
+    async fn on_extend(&self, inode: &OpenInode<B>, size: u64) {
         let known = {
             let mut pages = self.pages.lock();
-            pages.tell(inode.ino, None);
+            pages.record_size_version(inode.ino, None);
             pages.size(
                 inode.ino,
                 inode.cached().map_or(size, |version| version.size()),
             )
         };
         if let Some(known) = known {
-            self.coherence
-                .forget_bytes(inode.ino, known.min(size), None)
+            self.cache
+                .invalidate_data(inode.ino, known.min(size), None)
                 .await;
             // The kernel derives the new size from the write. It may be smaller if the write began where a reader's
             // version ends.
@@ -637,13 +637,13 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The version that a handle keeps, if it does, also if it has read that version in a previous process.
-    pub(super) async fn kept_version(
+    pub(super) async fn pinned_version(
         &self,
         number: u64,
-        handle: &Handle<B>,
+        handle: &FileHandleState<B>,
     ) -> Result<Option<Arc<B::Reader>>, Error> {
         if handle.inode().inherited_by(number).is_some() {
-            self.published_for(number, handle).await?;
+            self.committed_for(number, handle).await?;
         }
         Ok(handle.inode().version_of(number))
     }
@@ -651,56 +651,56 @@ impl<B: Backend> Fs<B> {
     /// The published version, for a handle that reads while nobody on this mount writes. The handle keeps it: a handle
     /// that may write until somebody writes, and a reader, which was opened before there was a version, until it is
     /// closed.
-    pub(super) async fn published_for(
+    pub(super) async fn committed_for(
         &self,
         number: u64,
-        handle: &Handle<B>,
+        handle: &FileHandleState<B>,
     ) -> Result<Option<Arc<B::Reader>>, Error> {
         let inode = handle.inode();
         if let Some(version) = inode.version_of(number) {
             return Ok(Some(version));
         }
-        let mark = self.coherence.mark();
-        let published = match inode.inherited_by(number) {
+        let seq = self.cache.change_seq();
+        let committed = match inode.inherited_by(number) {
             // Not the latest version: the program would get a mixture of both.
-            Some((version, last)) => Some(Arc::new(self.open_again(inode, version, last).await?)),
-            None => match inode.published(&self.backend).await {
+            Some((version, last)) => Some(Arc::new(self.reopen_version(inode, version, last).await?)),
+            None => match inode.committed(&self.backend).await {
                 Err(error) if error.is_not_found() => {
                     // Without a name, the file can only be found by the id of its version.
                     let known = inode
                         .known_attr()
                         .and_then(|attr| Some((attr.file_id?, attr)));
                     let (version, last) = known.ok_or(error)?;
-                    Some(Arc::new(self.open_again(inode, version, last).await?))
+                    Some(Arc::new(self.reopen_version(inode, version, last).await?))
                 }
-                published => published?,
+                committed => committed?,
             },
         };
-        let Some(published) = published else {
+        let Some(committed) = committed else {
             return Ok(None);
         };
         match handle {
-            Handle::Read { version, .. } => {
+            FileHandleState::Read { version, .. } => {
                 // If two calls get here at the same time, either version is fine.
                 let version =
-                    version.get_or_init(|| Arc::new(Version::new(published, false, mark)));
-                handle.record_version();
+                    version.get_or_init(|| Arc::new(ReadVersion::new(committed, false, seq)));
+                handle.checkpoint();
                 Ok(Some(version.reader()))
             }
-            Handle::Write { .. } => {
-                inode.keep_version(number, Arc::clone(&published));
-                handle.record_version();
-                Ok(Some(published))
+            FileHandleState::Write { .. } => {
+                inode.pin_version(number, Arc::clone(&committed));
+                handle.checkpoint();
+                Ok(Some(committed))
             }
-            Handle::Lost { .. } => Ok(Some(published)),
+            FileHandleState::Lost { .. } => Ok(Some(committed)),
         }
     }
 
     /// To be called when the last writer has left. Readers that were opened before the first publication open their
     /// version now: later the file may have lost its name, and a version without a name is kept only while it is open.
-    pub(super) async fn settle_readers(&self, inode: &OpenInode<B>) {
+    pub(super) async fn pin_reader_versions(&self, inode: &OpenInode<B>) {
         for (number, handle) in self.readers_without_version(inode) {
-            if let Err(error) = self.published_for(number, &handle).await {
+            if let Err(error) = self.committed_for(number, &handle).await {
                 tracing::debug!(ino = inode.ino.0, %error, "cannot open the version for an existing reader");
             }
         }
@@ -710,7 +710,7 @@ impl<B: Backend> Fs<B> {
     pub(super) fn readers_without_version(
         &self,
         inode: &OpenInode<B>,
-    ) -> Vec<(u64, Arc<Handle<B>>)> {
+    ) -> Vec<(u64, Arc<FileHandleState<B>>)> {
         let all = if inode.is_open_for_reading() {
             self.handles.all()
         } else {
@@ -720,7 +720,7 @@ impl<B: Backend> Fs<B> {
             .into_iter()
             .filter(|handle| std::ptr::eq(&**handle.inode(), inode));
         let waiting = of_inode.filter_map(|handle| match &*handle {
-            Handle::Read {
+            FileHandleState::Read {
                 version,
                 inherited: None,
                 number,
@@ -731,65 +731,65 @@ impl<B: Backend> Fs<B> {
         waiting.collect()
     }
 
-    /// Like [`Fs::write`], if there is a writer and the bytes lie within one chunk; otherwise `None`. The future may be
+    /// Like [`FileSystem::write`], if there is a writer and the bytes lie within one chunk; otherwise `None`. The future may be
     /// dropped half way: `write` then repeats it with the same result. Opening a writer must not be interrupted, and a
     /// write across the end of a chunk would send that chunk, only to fetch it again for the repetition.
-    pub(crate) async fn write_at_once(
+    pub(crate) async fn try_write(
         &self,
         number: u64,
-        place: WriteOffset,
+        position: WriteOffset,
         data: &[u8],
     ) -> Option<Result<(), Error>> {
         let handle = self.file(number).ok()?;
-        let Handle::Write { inode, .. } = &*handle else {
+        let FileHandleState::Write { inode, .. } = &*handle else {
             return None;
         };
         let slot = inode.try_slot()?;
         let writer = OpenInode::<B>::ready(&slot)?;
         let size = writer.size();
-        let start = place.start(size);
+        let start = position.start(size);
         if start % writer.chunk_size() + data.len() as u64 > writer.chunk_size() {
             return None;
         }
         let is_longer = start + data.len() as u64 > size;
         // The cached pages of readers have to be dropped first.
         if is_longer
-            && (matches!(place, WriteOffset::Mapped(_)) || self.pages.lock().is_read(inode.ino))
+            && (matches!(position, WriteOffset::Mapped(_)) || self.pages.lock().has_cached_handles(inode.ino))
         {
             return None;
         }
-        let _changing = match inode.change_by(number, place) {
+        let _changing = match inode.begin_change_by(number, position) {
             Ok(changing) => changing,
             Err(error) => return Some(Err(error)),
         };
-        Some(write_to(inode, writer, place, data).await)
+        Some(write_to(inode, writer, position, data).await)
     }
 
     pub(crate) async fn write(
         &self,
         number: u64,
-        place: WriteOffset,
+        position: WriteOffset,
         data: &[u8],
     ) -> Result<(), Error> {
         let handle = self.file(number)?;
-        let Handle::Write { inode, .. } = &*handle else {
-            return Err(Error::refused(
+        let FileHandleState::Write { inode, .. } = &*handle else {
+            return Err(Error::rejected(
                 libc::EBADF,
                 "the handle is not open for writing",
             ));
         };
-        let slot = self.writer_for(inode, number, place).await?;
+        let slot = self.writer_for(inode, number, position).await?;
         let writer = slot
             .as_ref()
             .expect("OpenInode::writer leaves one in the slot");
-        let changing = inode.change_by(number, place)?;
+        let changing = inode.begin_change_by(number, position)?;
         let size = writer.size();
-        let written = write_to(inode, writer, place, data).await;
+        let written = write_to(inode, writer, position, data).await;
         let is_longer = writer.size() > size;
         drop(changing);
         drop(slot);
         if is_longer {
-            self.lengthened(inode, size).await;
+            self.on_extend(inode, size).await;
         }
         written
     }
@@ -800,39 +800,39 @@ impl<B: Backend> Fs<B> {
         &self,
         inode: &'a OpenInode<B>,
         number: u64,
-        place: WriteOffset,
-    ) -> Result<RwLockReadGuard<'a, Slot<B::Writer>>, Error> {
+        position: WriteOffset,
+    ) -> Result<RwLockReadGuard<'a, WriterSlot<B::Writer>>, Error> {
         let slot = inode.writer(&self.backend).await;
         if let Err(error) = &slot {
-            self.fail(number, place, error);
+            self.fail_handle(number, position, error);
         }
         slot
     }
 
     /// Notes that a change through a handle has failed before any writer took it. Unless it was an append, the handle
     /// fails from now on.
-    pub(crate) fn fail(&self, number: u64, place: WriteOffset, error: &Error) {
+    pub(crate) fn fail_handle(&self, number: u64, position: WriteOffset, error: &Error) {
         let Ok(failed) = self.handles.get(number) else {
             return;
         };
         // The kernel writes a page back through any handle with a mapping, whoever has changed the page.
-        let is_anybodys = matches!(place, WriteOffset::Mapped(_));
+        let affects_all = matches!(position, WriteOffset::Mapped(_));
         for handle in self.handles.all() {
-            if let Handle::Write {
+            if let FileHandleState::Write {
                 inode,
                 number: other,
                 ..
             } = &*handle
-                && (*other == number || is_anybodys && Arc::ptr_eq(inode, failed.inode()))
+                && (*other == number || affects_all && Arc::ptr_eq(inode, failed.inode()))
             {
-                inode.set_failed(*other, place, error);
-                handle.record_version();
+                inode.set_failed(*other, position, error);
+                handle.checkpoint();
             }
         }
     }
 
     /// Whether the file is known to have no bits that a write would remove.
-    pub(crate) fn is_plain(&self, handle: u64) -> bool {
+    pub(crate) fn has_no_set_id(&self, handle: u64) -> bool {
         let mode = self
             .handles
             .get(handle)
@@ -845,26 +845,26 @@ impl<B: Backend> Fs<B> {
     /// Removes the set-user-id and set-group-id bits, because the content changes. Returns whether there were any.
     ///
     /// This is a part of a write. If it fails, the content is incomplete, and closing the file must not publish it.
-    pub(crate) async fn drop_set_id(&self, handle: u64, place: WriteOffset) -> Result<bool, Error> {
+    pub(crate) async fn clear_set_id(&self, handle: u64, position: WriteOffset) -> Result<bool, Error> {
         let inode = Arc::clone(self.handles.get(handle)?.inode());
-        let dropped = self.drop_set_id_of(&inode).await;
+        let dropped = self.clear_set_id_of(&inode).await;
         if let Err(error) = &dropped {
-            self.fail(handle, place, error);
+            self.fail_handle(handle, position, error);
             // What follows in a log does not depend on an append that is missing.
-            if place != WriteOffset::End
+            if position != WriteOffset::End
                 && let Some(writer) = inode
                     .slot()
                     .await
                     .as_ref()
                     .filter(|writer| writer.is_dirty())
             {
-                writer.spoil(&error.to_string());
+                writer.poison(&error.to_string());
             }
         }
         dropped
     }
 
-    async fn drop_set_id_of(&self, inode: &OpenInode<B>) -> Result<bool, Error> {
+    async fn clear_set_id_of(&self, inode: &OpenInode<B>) -> Result<bool, Error> {
         let mode = self.getattr(inode.ino, None).await?.attr.mode;
         let plain = without_set_id(mode);
         if plain != mode {
@@ -893,14 +893,14 @@ impl<B: Backend> Fs<B> {
         let by_writer = match handle {
             // The kernel may use a handle that is unknown here. It counts as a path.
             Some(number) if self.handles.get(number).is_ok() => {
-                matches!(*self.file(number)?, Handle::Write { .. })
+                matches!(*self.file(number)?, FileHandleState::Write { .. })
             }
             Some(_) | None => false,
         };
         if !by_writer {
-            self.check_unpublished(ino).await?;
+            self.check_write_once(ino).await?;
         }
-        let inode = self.inodes.acquire(ino, Role::Write);
+        let inode = self.inodes.acquire(ino, AccessMode::Write);
         let outcome = async {
             match handle.filter(|_| by_writer) {
                 Some(number) => drop(
@@ -939,26 +939,26 @@ impl<B: Backend> Fs<B> {
             .as_ref()
             .expect("OpenInode::truncate leaves one in the slot");
         match inode
-            .unpublished(writer)
+            .uncommitted(writer)
             .map(|unpublished| unpublished.write_handles == 1)
         {
             Some(is_last) if is_last || at_once => {
                 drop(slot);
-                self.publish(inode, is_last).await
+                self.commit(inode, is_last).await
             }
             Some(_) | None => Ok(()),
         }
     }
 
     /// The open file with this number, unless its written bytes were lost.
-    pub(crate) fn file(&self, handle: u64) -> Result<Arc<Handle<B>>, Error> {
+    pub(crate) fn file(&self, handle: u64) -> Result<Arc<FileHandleState<B>>, Error> {
         let handle = self.handles.get(handle)?;
         match *handle {
-            Handle::Lost { .. } => Err(Error::refused(
+            FileHandleState::Lost { .. } => Err(Error::rejected(
                 libc::EIO,
                 "uncommitted data was lost when the FUSE server died",
             )),
-            Handle::Read { .. } | Handle::Write { .. } => Ok(handle),
+            FileHandleState::Read { .. } | FileHandleState::Write { .. } => Ok(handle),
         }
     }
 }

@@ -13,12 +13,12 @@ use parking_lot::RwLock;
 use super::error::Error;
 
 /// Open objects by handle number. Numbers are never reused.
-pub(crate) struct Handles<T> {
+pub(crate) struct HandleTable<T> {
     next: AtomicU64,
     table: RwLock<HashMap<u64, Arc<T>>>,
 }
 
-impl<T> Handles<T> {
+impl<T> HandleTable<T> {
     pub(crate) fn new() -> Self {
         Self {
             next: AtomicU64::new(1),
@@ -27,7 +27,7 @@ impl<T> Handles<T> {
     }
 
     /// Reserves a number for [`Self::insert`].
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn allocate(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -36,8 +36,8 @@ impl<T> Handles<T> {
         self.next.store(first, Ordering::Relaxed);
     }
 
-    pub(crate) fn insert(&self, number: u64, thing: T) {
-        self.table.write().insert(number, Arc::new(thing));
+    pub(crate) fn insert(&self, number: u64, value: T) {
+        self.table.write().insert(number, Arc::new(value));
     }
 
     /// Returns the object with this number, or EBADF.
@@ -46,7 +46,7 @@ impl<T> Handles<T> {
             .read()
             .get(&number)
             .cloned()
-            .ok_or_else(|| Error::refused(libc::EBADF, "no such handle"))
+            .ok_or_else(|| Error::rejected(libc::EBADF, "no such handle"))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<T>> {
@@ -55,7 +55,7 @@ impl<T> Handles<T> {
 
     /// Applies `f` to each object.
     pub(crate) fn map<R>(&self, f: impl Fn(&T) -> R) -> Vec<R> {
-        self.table.read().values().map(|thing| f(thing)).collect()
+        self.table.read().values().map(|value| f(value)).collect()
     }
 
     pub(crate) fn remove(&self, number: u64) -> Option<Arc<T>> {

@@ -17,77 +17,77 @@ use tokio::sync::RwLock;
 
 use super::{
     backend::{Backend, VersionReader as _, VersionWriter},
-    coherence::Mark,
+    cache_lease::ChangeSeq,
     error::Error,
-    file::{Inherited, WriteOffset},
-    follow::Version,
-    handover::{HandoverEntry, HandoverLog, HandoverRecord, LastAttr},
+    file::{InheritedVersion, WriteOffset},
+    tail_follow::ReadVersion,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, LastAttr},
 };
 
-mod appending;
-mod authors;
+mod background_commit;
+mod dirty_owners;
 mod latest;
 mod mapping;
-mod reading;
+mod conflict;
 mod writer;
 
-use authors::Authors;
-use mapping::Mapping;
+use dirty_owners::DirtyOwners;
+use mapping::MmapState;
 
 /// Whether a handle may write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum AccessMode {
     Write,
     Read,
 }
 
 /// Holds the writer; empty until a handle writes, and again after the last write handle was closed.
-pub(crate) type Slot<W> = Option<Arc<W>>;
+pub(crate) type WriterSlot<W> = Option<Arc<W>>;
 
 /// An inode with open handles.
 pub(crate) struct OpenInode<B: Backend> {
     pub(crate) ino: InodeId,
-    slot: RwLock<Slot<B::Writer>>,
+    slot: RwLock<WriterSlot<B::Writer>>,
     /// The published version that was opened last for a handle that may write.
-    published: tokio::sync::Mutex<Option<Arc<B::Reader>>>,
+    committed: tokio::sync::Mutex<Option<Arc<B::Reader>>>,
     /// The versions that such handles read until somebody writes, by the number of the handle.
-    versions: Mutex<HashMap<u64, Kept<B>>>,
+    versions: Mutex<HashMap<u64, PinnedVersion<B>>>,
     /// The version that read handles with cached pages share.
-    cached: Mutex<Weak<Version<B::Reader>>>,
+    cached: Mutex<Weak<ReadVersion<B::Reader>>>,
     /// The version that was opened last for a read handle.
     latest: Mutex<Weak<B::Reader>>,
-    state: Mutex<State<B::Writer>>,
-    handover_log: HandoverLog,
+    state: Mutex<InodeState<B::Writer>>,
+    checkpoint_log: CheckpointLog,
 }
 
 /// The version that a handle reads which may write.
-enum Kept<B: Backend> {
+enum PinnedVersion<B: Backend> {
     Open(Arc<B::Reader>),
     /// A previous process had it open. It is opened again by the next read.
-    Inherited(Inherited<B>),
+    Inherited(InheritedVersion<B>),
 }
 
 /// A change of the content in progress, until this is dropped.
-pub(crate) struct Changing<'a, B: Backend> {
+pub(crate) struct WriteGuard<'a, B: Backend> {
     inode: &'a OpenInode<B>,
     appends: bool,
 }
 
-impl<B: Backend> Drop for Changing<'_, B> {
+impl<B: Backend> Drop for WriteGuard<'_, B> {
     fn drop(&mut self) {
         let mut state = self.inode.state();
         state.changes.in_progress -= 1;
         // Counted again, because a publication in between may contain only a part of it.
         state.changes.non_appends += u64::from(!self.appends);
-        state.count_published();
-        state.tell_successor(self.inode.ino);
+        state.count_committed();
+        state.checkpoint(self.inode.ino);
     }
 }
 
-struct State<W> {
+struct InodeState<W> {
     clock: Arc<ClusterClock>,
     /// The writer in the slot, for callers that must not wait for the slot.
-    writer: Slot<W>,
+    writer: WriterSlot<W>,
     /// The last attributes from the cluster.
     attr: Option<Attr>,
     /// When they were fetched; `None` if a name was removed since, which may be that of this inode.
@@ -98,12 +98,12 @@ struct State<W> {
     /// Change time of the unpublished changes.
     changed_ns: Option<i64>,
     /// Whether a program has seen this change time, so that the publication must keep it.
-    is_change_told: bool,
+    is_ctime_observed: bool,
     /// Other attributes that were set on a new file before its first publication. Nobody else can see the file, so they
     /// are published together with it, without a call of their own: `cp -a` sets owner, mode and times of every file.
     deferred: SetAttr,
     /// Whether the cluster has a published version of the file.
-    is_published: bool,
+    is_committed: bool,
     /// Whether this mount has created the file and would know if its name was removed. Only then may a publication end
     /// the pending version, because the pending version keeps a removed file for its writer.
     has_known_name: bool,
@@ -112,35 +112,35 @@ struct State<W> {
     /// Whether bytes were written or truncated since the file was created, truncated by open, or last published.
     is_touched: bool,
     /// Whether another mount has published a file under the name of this new one.
-    is_beaten: bool,
+    lost_create_race: bool,
     /// Whether the last publication was a save, so that readers expect what was appended since.
-    is_saved: bool,
+    is_background_committed: bool,
     /// Whether the failure of the writer was counted.
     is_failure_counted: bool,
     /// The version that the writer has published last, or started from.
     base: Option<FileId>,
     /// Whether bytes of `base` were truncated.
-    is_cut: bool,
+    truncated: bool,
     /// Whether something was written elsewhere than at the end since the last publication.
     is_rewritten: bool,
-    mapping: Mapping,
-    authors: Authors,
+    mapping: MmapState,
+    owners: DirtyOwners,
     write_handles: usize,
     read_handles: usize,
     /// What handles that may write have read since they last synced or locked the file, because what they write next may
     /// depend on it: the version that was read first, or what this mount has made of it since. `None` if that is not
     /// published yet.
-    reading: HashMap<u64, Option<FileId>>,
+    read_versions: HashMap<u64, Option<FileId>>,
     /// Handles through which a write was refused since they last synced the file. Programs that do not check each write
     /// learn it from fsync(2) and close(2).
-    refused: HashSet<u64>,
+    conflicted: HashSet<u64>,
     /// The errors of handles through which a change has failed before any writer took it, and its place. What they have
     /// changed is incomplete until they are closed, or until the file is emptied. After an append, the error is only kept
     /// until it is told.
     failed: HashMap<u64, (WriteOffset, Error)>,
     changes: ChangeCounts,
     /// The record for the next process, while there is a writer, and its entry.
-    recorded: Option<(HandoverRecord, HandoverEntry)>,
+    recorded: Option<(CheckpointRecord, CheckpointEntry)>,
 }
 
 /// Changes of the content.
@@ -152,12 +152,12 @@ struct ChangeCounts {
     /// How often a change has begun or ended that did not append with `O_APPEND`.
     non_appends: u64,
     /// How many of these were published.
-    non_appends_published: u64,
+    non_appends_committed: u64,
 }
 
 /// The changes for the next publication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Unpublished {
+pub(crate) struct UncommittedChanges {
     /// Attributes that are published with the content, including the modification time.
     pub(crate) set: SetAttr,
     /// Whether the file was only created or truncated by open.
@@ -175,40 +175,40 @@ pub(crate) struct Unpublished {
 }
 
 impl<B: Backend> OpenInode<B> {
-    fn new(ino: InodeId, handover_log: HandoverLog, clock: Arc<ClusterClock>) -> Self {
+    fn new(ino: InodeId, checkpoint_log: CheckpointLog, clock: Arc<ClusterClock>) -> Self {
         Self {
             ino,
-            handover_log,
+            checkpoint_log,
             slot: RwLock::new(None),
-            published: tokio::sync::Mutex::new(None),
+            committed: tokio::sync::Mutex::new(None),
             versions: Mutex::default(),
             cached: Mutex::new(Weak::new()),
             latest: Mutex::new(Weak::new()),
-            state: Mutex::new(State {
+            state: Mutex::new(InodeState {
                 clock,
                 writer: None,
                 attr: None,
                 fetched: None,
                 mtime_ns: None,
                 changed_ns: None,
-                is_change_told: false,
+                is_ctime_observed: false,
                 deferred: SetAttr::default(),
-                is_published: true,
+                is_committed: true,
                 has_known_name: false,
                 is_removed: false,
                 is_touched: false,
-                is_beaten: false,
-                is_saved: false,
+                lost_create_race: false,
+                is_background_committed: false,
                 is_failure_counted: false,
                 base: None,
-                is_cut: false,
+                truncated: false,
                 is_rewritten: false,
-                mapping: Mapping::default(),
-                authors: Authors::default(),
+                mapping: MmapState::default(),
+                owners: DirtyOwners::default(),
                 write_handles: 0,
                 read_handles: 0,
-                reading: HashMap::new(),
-                refused: HashSet::new(),
+                read_versions: HashMap::new(),
+                conflicted: HashSet::new(),
                 failed: HashMap::new(),
                 changes: ChangeCounts::default(),
                 recorded: None,
@@ -216,7 +216,7 @@ impl<B: Backend> OpenInode<B> {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State<B::Writer>> {
+    fn state(&self) -> MutexGuard<'_, InodeState<B::Writer>> {
         self.state.lock()
     }
 
@@ -224,25 +224,25 @@ impl<B: Backend> OpenInode<B> {
     /// more, returns the version that other handles have opened.
     pub(crate) async fn open_current(&self, backend: &B) -> Result<Option<Arc<B::Reader>>, Error> {
         let opened = self.open_latest(backend).await;
-        let mut published = self.published.lock().await;
+        let mut committed = self.committed.lock().await;
         match opened {
-            Err(error) if error.is_not_found() && published.is_some() => {}
+            Err(error) if error.is_not_found() && committed.is_some() => {}
             opened => {
                 let opened = opened?;
                 if let Some((_, attr)) = &opened {
                     self.refresh(attr, false);
                 }
-                *published = opened.map(|(reader, _)| reader);
+                *committed = opened.map(|(reader, _)| reader);
             }
         }
-        Ok(published.clone())
+        Ok(committed.clone())
     }
 
     /// Whether the file is open for writing but unknown to the cluster as such, because nothing was written yet or
     /// everything is published.
-    fn is_written_unheld(&self) -> bool {
+    fn needs_lease(&self) -> bool {
         let state = self.state();
-        let is_unheld = |writer: &B::Writer| !writer.is_held() && writer.failure().is_none();
+        let is_unheld = |writer: &B::Writer| !writer.has_lease() && writer.failure().is_none();
         state.write_handles > 0
             && !state.is_removed
             && state.writer.as_ref().is_none_or(|writer| is_unheld(writer))
@@ -251,16 +251,16 @@ impl<B: Backend> OpenInode<B> {
     /// The version that a handle reads, if it is fixed.
     pub(crate) fn version_of(&self, handle: u64) -> Option<Arc<B::Reader>> {
         match self.versions.lock().get(&handle) {
-            Some(Kept::Open(version)) => Some(Arc::clone(version)),
-            Some(Kept::Inherited(_)) | None => None,
+            Some(PinnedVersion::Open(version)) => Some(Arc::clone(version)),
+            Some(PinnedVersion::Inherited(_)) | None => None,
         }
     }
 
     /// The version that a handle read in a previous process, and the last known attributes.
     pub(crate) fn inherited_by(&self, handle: u64) -> Option<(FileId, Attr)> {
         match self.versions.lock().get(&handle) {
-            Some(Kept::Inherited(inherited)) => Some((inherited.version, inherited.last.clone())),
-            Some(Kept::Open(_)) | None => None,
+            Some(PinnedVersion::Inherited(inherited)) => Some((inherited.version, inherited.last.clone())),
+            Some(PinnedVersion::Open(_)) | None => None,
         }
     }
 
@@ -268,24 +268,24 @@ impl<B: Backend> OpenInode<B> {
     fn forget_inherited(&self) {
         self.versions
             .lock()
-            .retain(|_, kept| !matches!(kept, Kept::Inherited(_)));
+            .retain(|_, kept| !matches!(kept, PinnedVersion::Inherited(_)));
     }
 
     /// Keeps the version that a handle read in a previous process.
-    pub(crate) fn keep_inherited(&self, handle: u64, inherited: Inherited<B>) {
+    pub(crate) fn pin_inherited(&self, handle: u64, inherited: InheritedVersion<B>) {
         self.versions
             .lock()
-            .insert(handle, Kept::Inherited(inherited));
+            .insert(handle, PinnedVersion::Inherited(inherited));
     }
 
     /// Lets a handle read this version until somebody writes. Has no effect if there is a writer, which all handles
     /// share, unless this handle has read a version in a previous process.
-    pub(crate) fn keep_version(&self, handle: u64, version: Arc<B::Reader>) {
+    pub(crate) fn pin_version(&self, handle: u64, version: Arc<B::Reader>) {
         let mut versions = self.versions.lock();
-        if matches!(versions.get(&handle), Some(Kept::Inherited(_)))
+        if matches!(versions.get(&handle), Some(PinnedVersion::Inherited(_)))
             || self.state().writer.is_none()
         {
-            versions.insert(handle, Kept::Open(version));
+            versions.insert(handle, PinnedVersion::Open(version));
         }
     }
 
@@ -293,29 +293,29 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn forget_handle(&self, handle: u64) {
         self.versions.lock().remove(&handle);
         let mut state = self.state();
-        state.reading.remove(&handle);
-        state.refused.remove(&handle);
+        state.read_versions.remove(&handle);
+        state.conflicted.remove(&handle);
         state.failed.remove(&handle);
-        let is_changed = state.is_being_changed();
-        state.authors.forget_handle(handle, is_changed);
+        let is_changed = state.is_dirty();
+        state.owners.forget_handle(handle, is_changed);
     }
 
     /// Returns the published version, and opens it only once. `None` if the file was never published, for example after
     /// mknod(2).
-    pub(crate) async fn published(&self, backend: &B) -> Result<Option<Arc<B::Reader>>, Error> {
-        let mut published = self.published.lock().await;
-        if published.is_none() {
-            *published = open_published(backend, self.ino).await?.map(Arc::new);
-            if let Some(reader) = &*published {
+    pub(crate) async fn committed(&self, backend: &B) -> Result<Option<Arc<B::Reader>>, Error> {
+        let mut committed = self.committed.lock().await;
+        if committed.is_none() {
+            *committed = open_committed(backend, self.ino).await?.map(Arc::new);
+            if let Some(reader) = &*committed {
                 self.refresh(reader.attr(), false);
             }
         }
-        Ok(published.clone())
+        Ok(committed.clone())
     }
 
     /// Returns the version for a new read handle with cached pages: the shared one if it is the same version as
     /// `reader`, which was requested at `asked`.
-    pub(crate) fn share(&self, reader: Arc<B::Reader>, asked: Mark) -> Arc<Version<B::Reader>> {
+    pub(crate) fn share(&self, reader: Arc<B::Reader>, request: ChangeSeq) -> Arc<ReadVersion<B::Reader>> {
         let mut cached = self.cached.lock();
         if let Some(version) = cached
             .upgrade()
@@ -323,19 +323,19 @@ impl<B: Backend> OpenInode<B> {
         {
             return version;
         }
-        let version = Arc::new(Version::new(reader, true, asked));
+        let version = Arc::new(ReadVersion::new(reader, true, request));
         *cached = Arc::downgrade(&version);
         version
     }
 
     /// The version that read handles with cached pages share, if there are any.
-    pub(crate) fn cached(&self) -> Option<Arc<Version<B::Reader>>> {
+    pub(crate) fn cached(&self) -> Option<Arc<ReadVersion<B::Reader>>> {
         self.cached.lock().upgrade()
     }
 
     /// Notes a change of the content, which lasts until the result is dropped. `appends` tells whether it comes from a
     /// descriptor with `O_APPEND`.
-    pub(crate) fn change(&self, appends: bool) -> Changing<'_, B> {
+    pub(crate) fn begin_change(&self, appends: bool) -> WriteGuard<'_, B> {
         self.versions.lock().clear();
         let mut state = self.state();
         state.set_written();
@@ -343,15 +343,15 @@ impl<B: Backend> OpenInode<B> {
         state.changes.in_progress += 1;
         state.changes.begun += 1;
         state.changes.non_appends += u64::from(!appends);
-        state.tell_successor(self.ino);
-        Changing {
+        state.checkpoint(self.ino);
+        WriteGuard {
             inode: self,
             appends,
         }
     }
 
     /// Notes that the file was created by a program that does not append with `O_APPEND`.
-    pub(crate) fn set_created_otherwise(&self) {
+    pub(crate) fn mark_non_append(&self) {
         self.state().changes.non_appends += 1;
     }
 
@@ -366,7 +366,7 @@ impl<B: Backend> OpenInode<B> {
         let mut state = self.state();
         state.attr = Some(attr.clone());
         state.fetched = Some(Instant::now());
-        if mtime_set && state.is_being_changed() {
+        if mtime_set && state.is_dirty() {
             state.mtime_ns = Some(attr.mtime_ns);
         }
     }
@@ -376,12 +376,12 @@ impl<B: Backend> OpenInode<B> {
     /// miss the change.
     pub(crate) async fn defer(&self, change: SetAttr) -> Option<Attr> {
         // A published file stays published, so there is no need to wait for the slot.
-        if self.state().is_published {
+        if self.state().is_committed {
             return None;
         }
         let _slot = self.slot.write().await;
         let mut state = self.state();
-        if state.is_published || !state.is_being_changed() {
+        if state.is_committed || !state.is_dirty() {
             return None;
         }
         state.attr.as_ref()?;
@@ -401,27 +401,27 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Notes that the name under which this mount has created the file was removed, or is no longer the only one.
-    pub(crate) fn lost_name(&self, is_removed: bool) {
+    pub(crate) fn on_name_lost(&self, is_removed: bool) {
         let mut state = self.state();
         state.has_known_name = false;
         state.is_removed |= is_removed;
     }
 
     /// The unpublished changes, unless nobody could ever see them.
-    pub(crate) fn unpublished(&self, writer: &B::Writer) -> Option<Unpublished> {
+    pub(crate) fn uncommitted(&self, writer: &B::Writer) -> Option<UncommittedChanges> {
         let state = self.state();
         let mtime = state.mtime_ns.map(|at_ns| match state.changed_ns {
-            Some(changed_ns) if state.is_change_told => SetTime::Observed { at_ns, ctime_ns: changed_ns },
+            Some(changed_ns) if state.is_ctime_observed => SetTime::Observed { at_ns, ctime_ns: changed_ns },
             _ => SetTime::At(at_ns),
         });
-        let is_beaten = state.is_beaten && !state.is_touched;
-        (writer.is_dirty() && !state.is_removed && !is_beaten).then_some(Unpublished {
+        let lost_create_race = state.lost_create_race && !state.is_touched;
+        (writer.is_dirty() && !state.is_removed && !lost_create_race).then_some(UncommittedChanges {
             set: SetAttr {
                 mtime,
                 ..state.deferred
             },
             is_untouched: !state.is_touched,
-            has_only_killed: state.authors.has_only_killed(),
+            has_only_killed: state.owners.has_only_killed(),
             may_end: state.has_known_name && state.write_handles == 1,
             write_handles: state.write_handles,
             changes: state.changes.begun,
@@ -432,71 +432,71 @@ impl<B: Backend> OpenInode<B> {
     /// Whether the file was removed, and has changes that nobody can find any more.
     pub(crate) fn has_hidden_changes(&self, writer: &B::Writer) -> bool {
         let state = self.state();
-        let is_wanted = state.is_touched && !state.authors.has_only_killed();
+        let is_wanted = state.is_touched && !state.owners.has_only_killed();
         state.is_removed && is_wanted && writer.is_dirty() && writer.failure().is_none()
     }
 
     /// Notes whether another mount has published a file under the name of this new one. As long as nothing was written
     /// to the new file, it must not replace the other one. Returns the previous value.
-    pub(crate) fn set_beaten(&self, is_beaten: bool) -> bool {
-        std::mem::replace(&mut self.state().is_beaten, is_beaten)
+    pub(crate) fn set_lost_create_race(&self, lost_create_race: bool) -> bool {
+        std::mem::replace(&mut self.state().lost_create_race, lost_create_race)
     }
 
     /// Whether another mount has published a file under the name of this new one.
-    pub(crate) fn is_beaten(&self) -> bool {
-        self.state().is_beaten
+    pub(crate) fn lost_create_race(&self) -> bool {
+        self.state().lost_create_race
     }
 
     /// Whether this file has lost its name to that of another mount, and is no longer open for writing.
     pub(crate) fn is_lost(&self) -> bool {
         let state = self.state();
-        state.is_beaten && state.writer.is_none()
+        state.lost_create_race && state.writer.is_none()
     }
 
     /// Notes that `published` has been published.
-    pub(crate) fn set_published(&self, published: Unpublished, attr: Attr) {
+    pub(crate) fn set_committed(&self, committed: UncommittedChanges, attr: Attr) {
         let mut state = self.state();
         state.follow(attr.file_id);
         state.attr = Some(attr);
         state.fetched = Some(Instant::now());
-        state.is_published = true;
-        state.is_saved = false;
-        state.is_beaten = false;
+        state.is_committed = true;
+        state.is_background_committed = false;
+        state.lost_create_race = false;
         state.deferred = SetAttr::default();
-        state.is_cut = false;
-        state.mapping.stretched_from = None;
-        state.authors.join();
-        state.changes.non_appends_published = published.non_appends;
-        state.count_published();
+        state.truncated = false;
+        state.mapping.extended_from = None;
+        state.owners.join();
+        state.changes.non_appends_committed = committed.non_appends;
+        state.count_committed();
         // A write that has begun since belongs to the next publication, together with its time.
-        if state.changes.in_progress == 0 && state.changes.begun == published.changes {
+        if state.changes.in_progress == 0 && state.changes.begun == committed.changes {
             state.is_touched = false;
             state.is_rewritten = false;
             state.mtime_ns = None;
             state.changed_ns = None;
-            state.authors = Authors::default();
+            state.owners = DirtyOwners::default();
         }
-        state.tell_successor(self.ino);
+        state.checkpoint(self.ino);
     }
 
     /// Notes that a killed process has closed the file, through `handle` if it had got one.
     pub(crate) fn set_killed(&self, handle: Option<u64>) {
-        self.state().authors.set_killed(handle, true);
+        self.state().owners.set_killed(handle, true);
     }
 
     /// Notes that a process closes the file through `handle`. The kernel has written its earlier stores back by now.
     pub(crate) fn flushed(&self, handle: u64) {
-        self.state().authors.set_flushed(handle);
+        self.state().owners.set_flushed(handle);
     }
 
     /// Notes that the content is being changed through this handle.
     pub(crate) fn set_changed_by(&self, handle: u64) {
-        self.state().authors.set_changed_by(handle);
+        self.state().owners.set_changed_by(handle);
     }
 
     /// Whether killed processes have left unpublished changes, and nobody who still has the file open has made any.
     pub(crate) fn is_left_by_killed(&self) -> bool {
-        self.state().authors.are_all_killed()
+        self.state().owners.are_all_killed()
     }
 
     /// Notes that the program that opened the file was killed before it got the handle, which may not exist. If others
@@ -504,14 +504,14 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) fn set_killed_if_alone(&self, handle: Option<u64>) {
         let mut state = self.state();
         let is_alone = state.write_handles == 1;
-        state.authors.set_killed(handle, is_alone);
+        state.owners.set_killed(handle, is_alone);
     }
 
     /// Whether the file is open for writing and has no name any more, so that its content cannot be stored or opened
     /// again.
-    pub(crate) fn is_written_without_name(&self) -> bool {
+    pub(crate) fn is_unlinked_and_writable(&self) -> bool {
         let state = self.state();
-        state.write_handles > 0 && (state.is_removed || state.is_being_changed())
+        state.write_handles > 0 && (state.is_removed || state.is_dirty())
     }
 
     /// Whether there are handles that may write.
@@ -525,16 +525,16 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Whether the file is being written here and was never published.
-    pub(crate) fn is_unpublished_writer(&self) -> bool {
+    pub(crate) fn is_new_uncommitted(&self) -> bool {
         let state = self.state();
-        state.writer.is_some() && !state.is_published
+        state.writer.is_some() && !state.is_committed
     }
 
     /// The last attributes from the cluster, if there are unpublished changes and they were fetched within `age_max`.
     pub(crate) fn live_attr(&self, age_max: Duration) -> Option<Attr> {
         let state = self.state();
         let is_recent =
-            state.is_being_changed() && state.fetched.is_some_and(|at| at.elapsed() <= age_max);
+            state.is_dirty() && state.fetched.is_some_and(|at| at.elapsed() <= age_max);
         state.attr.clone().filter(|_| is_recent)
     }
 
@@ -552,16 +552,16 @@ impl<B: Backend> OpenInode<B> {
     /// Applies unpublished changes to `attr`; also returns whether there are any.
     pub(crate) fn patch(&self, attr: Attr) -> (Attr, bool) {
         let mut state = self.state();
-        (state.patch(attr), state.is_being_changed())
+        (state.patch(attr), state.is_dirty())
     }
 
     /// Attributes of an inode that is open but has no name any more.
-    pub(crate) fn orphan_attr(&self) -> Option<Attr> {
+    pub(crate) fn unlinked_attr(&self) -> Option<Attr> {
         self.last_attr().map(|attr| Attr { nlink: 0, ..attr })
     }
 
     /// Changes the attributes of an inode that is open but has no name any more. Only this mount can see them.
-    pub(crate) fn change_orphan(&self, change: SetAttr) -> Option<Attr> {
+    pub(crate) fn setattr_unlinked(&self, change: SetAttr) -> Option<Attr> {
         let mut state = self.state();
         let now_ns = state.clock.now_ns();
         if let Some(attr) = state.attr.as_mut() {
@@ -569,20 +569,20 @@ impl<B: Backend> OpenInode<B> {
             attr.ctime_ns = now_ns;
         }
         drop(state);
-        self.orphan_attr()
+        self.unlinked_attr()
     }
 }
 
-impl<W: VersionWriter> State<W> {
+impl<W: VersionWriter> InodeState<W> {
     /// Counts all changes as published if none is unpublished or in progress.
-    fn count_published(&mut self) {
-        if self.changes.in_progress == 0 && !self.is_being_changed() {
-            self.changes.non_appends_published = self.changes.non_appends;
+    fn count_committed(&mut self) {
+        if self.changes.in_progress == 0 && !self.is_dirty() {
+            self.changes.non_appends_committed = self.changes.non_appends;
         }
     }
 
     /// Records for the next process whether there are unpublished changes, and what was published before them.
-    fn tell_successor(&mut self, ino: InodeId) {
+    fn checkpoint(&mut self, ino: InodeId) {
         let record = self.changes_record(ino);
         if let Some((recorded, entry)) = self
             .recorded
@@ -595,14 +595,14 @@ impl<W: VersionWriter> State<W> {
     }
 
     /// A change in progress counts as unpublished.
-    fn changes_record(&self, ino: InodeId) -> HandoverRecord {
-        let is_unpublished = self.changes.in_progress > 0 || self.is_being_changed();
+    fn changes_record(&self, ino: InodeId) -> CheckpointRecord {
+        let is_unpublished = self.changes.in_progress > 0 || self.is_dirty();
         let is_changed = self.changes.begun > 0;
         let is_only_appended = self.is_only_appended();
         let last = self.attr.as_ref().map(LastAttr::of).unwrap_or_default();
-        HandoverRecord::Changes {
+        CheckpointRecord::Changes {
             ino,
-            is_unpublished,
+            is_uncommitted: is_unpublished,
             is_changed,
             is_only_appended,
             version: self.base,
@@ -612,13 +612,13 @@ impl<W: VersionWriter> State<W> {
 
     /// Whether everything unpublished was appended with `O_APPEND`.
     fn is_only_appended(&self) -> bool {
-        self.is_touched && self.changes.non_appends == self.changes.non_appends_published
+        self.is_touched && self.changes.non_appends == self.changes.non_appends_committed
     }
 
     /// Notes that the writer has published `version`. Who has read the content before can go on with it.
     fn follow(&mut self, version: Option<FileId>) {
         let before = std::mem::replace(&mut self.base, version);
-        self.reading
+        self.read_versions
             .values_mut()
             .filter(|read| **read == before)
             .for_each(|read| *read = version);
@@ -627,20 +627,20 @@ impl<W: VersionWriter> State<W> {
     /// Forgets the changes of a writer that was removed or replaced.
     fn forget_changes(&mut self) {
         self.is_touched = false;
-        self.is_cut = false;
+        self.truncated = false;
         self.is_rewritten = false;
-        self.changes.non_appends_published = self.changes.non_appends;
-        self.is_saved = false;
-        self.authors = Authors::default();
+        self.changes.non_appends_committed = self.changes.non_appends;
+        self.is_background_committed = false;
+        self.owners = DirtyOwners::default();
         self.mtime_ns = None;
         self.changed_ns = None;
         // Postponed attributes were published, or are lost. After a publication without an answer this is unknown, so
         // later changes go directly to the cluster.
         self.deferred = SetAttr::default();
-        self.is_published = true;
+        self.is_committed = true;
     }
 
-    fn is_being_changed(&self) -> bool {
+    fn is_dirty(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.is_dirty())
     }
 
@@ -653,7 +653,7 @@ impl<W: VersionWriter> State<W> {
     /// Notes a change that belongs to the next publication.
     fn set_changed(&mut self) {
         self.changed_ns = Some(self.clock.now_ns());
-        self.is_change_told = false;
+        self.is_ctime_observed = false;
     }
 
     /// Applies the unpublished changes to `attr`, for a program.
@@ -668,7 +668,7 @@ impl<W: VersionWriter> State<W> {
                 // The change time must grow, even if the clocks of this machine and the cluster differ.
                 *changed_ns = (*changed_ns).max(attr.ctime_ns.saturating_add(1));
                 attr.ctime_ns = *changed_ns;
-                self.is_change_told = true;
+                self.is_ctime_observed = true;
             }
         }
         attr
@@ -676,7 +676,7 @@ impl<W: VersionWriter> State<W> {
 }
 
 /// Opens the published version of `ino`; `None` if there is none.
-pub(crate) async fn open_published<B: Backend>(
+pub(crate) async fn open_committed<B: Backend>(
     backend: &B,
     ino: InodeId,
 ) -> Result<Option<B::Reader>, Error> {
@@ -698,15 +698,15 @@ pub(crate) async fn open_published<B: Backend>(
 /// All inodes with open handles.
 pub(crate) struct OpenInodes<B: Backend> {
     table: Mutex<HashMap<InodeId, Arc<OpenInode<B>>>>,
-    handover_log: HandoverLog,
+    checkpoint_log: CheckpointLog,
     clock: Arc<ClusterClock>,
 }
 
 impl<B: Backend> OpenInodes<B> {
-    pub(crate) fn new(handover_log: HandoverLog, clock: Arc<ClusterClock>) -> Self {
+    pub(crate) fn new(checkpoint_log: CheckpointLog, clock: Arc<ClusterClock>) -> Self {
         Self {
             table: Mutex::new(HashMap::new()),
-            handover_log,
+            checkpoint_log,
             clock,
         }
     }
@@ -715,14 +715,14 @@ impl<B: Backend> OpenInodes<B> {
         self.table.lock().get(&ino).cloned()
     }
 
-    /// Adds a handle. It has to be removed by [`OpenInodes::release_read`], or by [`OpenInodes::leave`] and
-    /// [`OpenInodes::sweep`].
-    pub(crate) fn acquire(&self, ino: InodeId, role: Role) -> Arc<OpenInode<B>> {
+    /// Adds a handle. It has to be removed by [`OpenInodes::release_read`], or by [`OpenInodes::release_write`] and
+    /// [`OpenInodes::remove_if_unused`].
+    pub(crate) fn acquire(&self, ino: InodeId, role: AccessMode) -> Arc<OpenInode<B>> {
         let mut table = self.table.lock();
         let new = || {
             Arc::new(OpenInode::new(
                 ino,
-                self.handover_log.clone(),
+                self.checkpoint_log.clone(),
                 Arc::clone(&self.clock),
             ))
         };
@@ -730,8 +730,8 @@ impl<B: Backend> OpenInodes<B> {
         {
             let mut state = inode.state();
             match role {
-                Role::Write => state.write_handles += 1,
-                Role::Read => state.read_handles += 1,
+                AccessMode::Write => state.write_handles += 1,
+                AccessMode::Read => state.read_handles += 1,
             }
         }
         Arc::clone(inode)
@@ -740,12 +740,12 @@ impl<B: Backend> OpenInodes<B> {
     /// Removes a read handle.
     pub(crate) fn release_read(&self, inode: &Arc<OpenInode<B>>) {
         inode.state().read_handles -= 1;
-        self.sweep(inode);
+        self.remove_if_unused(inode);
     }
 
     /// Removes a write handle; returns whether it was the last one. The caller holds the slot for writing, so that
-    /// writes of a new handle wait until the old content is settled, and calls [`OpenInodes::sweep`] afterwards.
-    pub(crate) fn leave(&self, inode: &OpenInode<B>) -> bool {
+    /// writes of a new handle wait until the old content is settled, and calls [`OpenInodes::remove_if_unused`] afterwards.
+    pub(crate) fn release_write(&self, inode: &OpenInode<B>) -> bool {
         let mut state = inode.state();
         state.write_handles -= 1;
         if state.write_handles == 0 {
@@ -758,7 +758,7 @@ impl<B: Backend> OpenInodes<B> {
     }
 
     /// Removes the inode if it has no handles.
-    pub(crate) fn sweep(&self, inode: &Arc<OpenInode<B>>) {
+    pub(crate) fn remove_if_unused(&self, inode: &Arc<OpenInode<B>>) {
         let mut table = self.table.lock();
         let state = inode.state();
         if state.write_handles == 0
@@ -774,18 +774,18 @@ impl<B: Backend> OpenInodes<B> {
 
     /// To be called when a name was removed or replaced. It is unknown which inode lost it, so the attributes of all
     /// inodes are fetched again.
-    pub(crate) fn distrust(&self) {
+    pub(crate) fn expire_attrs(&self) {
         for inode in self.table.lock().values() {
             inode.state().fetched = None;
         }
     }
 
     /// Inodes that are open for writing but unknown to the cluster as such.
-    pub(crate) fn unheld(&self) -> Vec<Arc<OpenInode<B>>> {
+    pub(crate) fn needing_lease(&self) -> Vec<Arc<OpenInode<B>>> {
         self.table
             .lock()
             .values()
-            .filter(|inode| inode.is_written_unheld())
+            .filter(|inode| inode.needs_lease())
             .cloned()
             .collect()
     }

@@ -17,11 +17,11 @@ use dfs_common::{
 };
 
 use super::{
-    Fs,
+    FileSystem,
     backend::Backend,
     error::Error,
-    file::Handle,
-    handover::{HandoverEntry, HandoverLog, HandoverRecord},
+    file::FileHandleState,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
     inode::OpenInode,
 };
 
@@ -29,26 +29,26 @@ use super::{
 const RANGE_END: u64 = i64::MAX as u64;
 
 /// A lock owner: the file, the lock class, and the kernel's id of the process or open file.
-pub(crate) type Owner = (InodeId, LockClass, u64);
+pub(crate) type LockOwnerKey = (InodeId, LockClass, u64);
 
 /// The owners whose locks must be released on close. Some may have unlocked already.
 #[derive(Debug, Default)]
 pub(crate) struct LockOwners {
     /// The handle through which each owner last locked. Earlier handles may stay open in its child
     /// processes.
-    last: HashMap<Owner, u64>,
+    last: HashMap<LockOwnerKey, u64>,
     /// The owners of each handle, with their checkpoint entries.
-    by_handle: HashMap<u64, HashMap<Owner, HandoverEntry>>,
+    by_handle: HashMap<u64, HashMap<LockOwnerKey, CheckpointEntry>>,
 }
 
 impl LockOwners {
     /// Records that `owner` locks through `handle`.
-    fn add(&mut self, log: &HandoverLog, handle: u64, owner: Owner) -> Result<(), Error> {
+    fn add(&mut self, log: &CheckpointLog, handle: u64, owner: LockOwnerKey) -> Result<(), Error> {
         let before = self.last.get(&owner).copied();
         if before == Some(handle) {
             return Ok(());
         }
-        let record = HandoverRecord::Lock { handle, owner };
+        let record = CheckpointRecord::Lock { handle, owner };
         let recorded =
             match before.and_then(|before| self.by_handle.get_mut(&before)?.remove(&owner)) {
                 Some(recorded) => {
@@ -62,7 +62,7 @@ impl LockOwners {
     }
 
     /// Adds an owner that already has a checkpoint entry.
-    pub(super) fn inherit(&mut self, handle: u64, owner: Owner, recorded: HandoverEntry) {
+    pub(super) fn inherit(&mut self, handle: u64, owner: LockOwnerKey, recorded: CheckpointEntry) {
         self.last.insert(owner, handle);
         self.by_handle
             .entry(handle)
@@ -77,14 +77,14 @@ impl LockOwners {
 
     /// Removes an owner whose `handle` was closed. Returns `false` if it has since locked through
     /// another handle.
-    fn remove(&mut self, handle: u64, owner: Owner) -> bool {
+    fn remove(&mut self, handle: u64, owner: LockOwnerKey) -> bool {
         let is_last = self.last.get(&owner) == Some(&handle);
         is_last && self.last.remove(&owner).is_some()
     }
 }
 
 /// A request that covers all locks of an owner in one class.
-fn everything(class: LockClass, owner: u64) -> LockRequest {
+fn whole_file(class: LockClass, owner: u64) -> LockRequest {
     LockRequest {
         class,
         owner,
@@ -107,20 +107,20 @@ fn name_lock(parent: InodeId, name: &[u8]) -> InodeId {
 
 /// Unlock requests for the name locks among `held`. The operations that took them ended with the
 /// previous server.
-pub(crate) fn left_name_locks(held: &[Owner]) -> impl Iterator<Item = (InodeId, LockRequest)> {
+pub(crate) fn abandoned_name_locks(held: &[LockOwnerKey]) -> impl Iterator<Item = (InodeId, LockRequest)> {
     let of_names = held.iter().filter(|(ino, _, _)| ino.0 & NAME_LOCK_BIT != 0);
-    of_names.map(|(ino, class, owner)| (*ino, everything(*class, *owner)))
+    of_names.map(|(ino, class, owner)| (*ino, whole_file(*class, *owner)))
 }
 
-fn busy() -> Error {
-    Error::refused(
+fn name_busy() -> Error {
+    Error::rejected(
         libc::EAGAIN,
         "the name now refers to another file, which is locked",
     )
 }
 
-fn replaced() -> Error {
-    Error::refused(
+fn lost_create_race() -> Error {
+    Error::rejected(
         libc::ESTALE,
         "another mount created this file concurrently: open it again",
     )
@@ -131,7 +131,7 @@ fn replaced() -> Error {
 /// of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code {
-        ErrorCode::Overloaded => Error::refused(
+        ErrorCode::Overloaded => Error::rejected(
             libc::EAGAIN,
             "the new leader is in its lock grace period: try again",
         ),
@@ -139,7 +139,7 @@ fn lock_error(error: dfs_client::Error) -> Error {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Acquires a lock through `handle`. With `wait`, blocks until the lock is free or `cancelled`
     /// is set. Afterwards the caller sees the names, attributes and data left by the previous
     /// holder.
@@ -149,50 +149,50 @@ impl<B: Backend> Fs<B> {
         ino: InodeId,
         request: LockRequest,
         wait: bool,
-        given_up: &AtomicBool,
+        cancelled: &AtomicBool,
     ) -> Result<(), Error> {
         // Record the owner first, so that the lock is always released.
         self.lock_owners.lock().add(
-            &self.handover_log,
+            &self.checkpoint_log,
             handle,
             (ino, request.class, request.owner),
         )?;
         if let Some(inode) = self.inodes.get(ino) {
             if inode.is_lost() {
-                return Err(replaced());
+                return Err(lost_create_race());
             }
-            let name = if inode.is_unpublished_writer() {
-                self.pending.lock().of(ino)
+            let name = if inode.is_new_uncommitted() {
+                self.uncommitted_names.lock().name_of(ino)
             } else {
                 None
             };
             if let Some(name) = name {
-                self.show(handle, &inode, name, request, wait, given_up)
+                self.commit_before_lock(handle, &inode, name, request, wait, cancelled)
                     .await?;
             }
         }
-        self.take(ino, request, wait, given_up).await?;
+        self.acquire_lock(ino, request, wait, cancelled).await?;
         let open = self.handles.get(handle);
         match open.as_deref() {
             // On failure the caller gets an error, but the lock stays until unlock or close,
             // because the owner may have held part of the range before. An owner that had lost all
             // its locks will not unlock, so that lock is revoked.
-            Ok(Handle::Write { inode, .. }) => {
+            Ok(FileHandleState::Write { inode, .. }) => {
                 let has_lost_lock = self.backend.has_lost_lock(ino, request);
                 let (outcome, ()) = tokio::join!(
                     inode.catch_up(&self.backend, handle, has_lost_lock),
-                    self.coherence.catch_up()
+                    self.cache.catch_up()
                 );
                 if let Ok(open) = &open {
-                    open.record_version();
+                    open.checkpoint();
                 }
                 if has_lost_lock && outcome.is_err() {
-                    self.backend.take_back_lock(ino, request).await;
+                    self.backend.revoke_lock(ino, request).await;
                 }
                 outcome
             }
             _ => {
-                self.coherence.catch_up().await;
+                self.cache.catch_up().await;
                 Ok(())
             }
         }
@@ -201,37 +201,37 @@ impl<B: Backend> Fs<B> {
     /// Commits a new file before it is locked, because a lock on a file that other mounts cannot
     /// see excludes nobody. If another mount has meanwhile committed a file under the same name,
     /// locking this one fails. A lock on the name serializes this step across mounts.
-    async fn show(
+    async fn commit_before_lock(
         &self,
         handle: u64,
         inode: &OpenInode<B>,
         (parent, name): (InodeId, Vec<u8>),
         request: LockRequest,
         wait: bool,
-        given_up: &AtomicBool,
+        cancelled: &AtomicBool,
     ) -> Result<(), Error> {
         let name_lock = name_lock(parent, &name);
-        let turn = LockRequest {
+        let name_request = LockRequest {
             kind: LockMode::Exclusive,
-            ..everything(LockClass::Flock, request.owner)
+            ..whole_file(LockClass::Flock, request.owner)
         };
         // Held only until the file is committed.
-        self.take(name_lock, turn, true, given_up).await?;
-        let shown = async {
+        self.acquire_lock(name_lock, name_request, true, cancelled).await?;
+        let result = async {
             let other = self
                 .backend
-                .lookup_published(parent, &name)
+                .lookup_committed(parent, &name)
                 .await?
                 .filter(|other| other.ino != inode.ino);
-            let was_beaten = inode.set_beaten(other.is_some());
+            let had_lost_race = inode.set_lost_create_race(other.is_some());
             match other {
                 None => {
                     self.fsync(handle).await?;
                     // Another mount may have committed its file just before.
-                    match inode.is_beaten() {
+                    match inode.lost_create_race() {
                         false => Ok(()),
-                        true if wait => Err(replaced()),
-                        true => Err(busy()),
+                        true if wait => Err(lost_create_race()),
+                        true => Err(name_busy()),
                     }
                 }
                 // The creator of the other file is about to lock it, so the first attempt fails
@@ -239,38 +239,38 @@ impl<B: Backend> Fs<B> {
                 // makes the application open the other file.
                 Some(other)
                     if !wait
-                        && (!was_beaten || self.test_lock(other.ino, request).await?.is_some()) =>
+                        && (!had_lost_race || self.test_lock(other.ino, request).await?.is_some()) =>
                 {
-                    Err(busy())
+                    Err(name_busy())
                 }
-                Some(_) => Err(replaced()),
+                Some(_) => Err(lost_create_race()),
             }
         };
-        let shown = shown.await;
-        self.backend.give_up_lock(name_lock, turn).await;
-        shown
+        let result = result.await;
+        self.backend.unlock(name_lock, name_request).await;
+        result
     }
 
-    async fn take(
+    async fn acquire_lock(
         &self,
         ino: InodeId,
         request: LockRequest,
         wait: bool,
-        given_up: &AtomicBool,
+        cancelled: &AtomicBool,
     ) -> Result<(), Error> {
         loop {
             match self.backend.take_lock(ino, request, wait).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) if !wait => {
-                    return Err(Error::refused(libc::EAGAIN, "the lock is held by another owner"));
+                    return Err(Error::rejected(libc::EAGAIN, "the lock is held by another owner"));
                 }
                 Ok(Some(_)) => {}
                 // A blocking request also waits out the grace period.
                 Err(error) if wait && error.code == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),
             }
-            if given_up.load(Ordering::Relaxed) {
-                return Err(Error::refused(
+            if cancelled.load(Ordering::Relaxed) {
+                return Err(Error::rejected(
                     libc::EINTR,
                     "the lock request was cancelled",
                 ));
@@ -292,7 +292,7 @@ impl<B: Backend> Fs<B> {
 
     /// Releases the locks of the owner in the range of `request`.
     pub(crate) async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        self.backend.give_up_lock(ino, request).await;
+        self.backend.unlock(ino, request).await;
     }
 
     /// Releases the record locks of a process that closes the file, whichever descriptor they were taken through.
@@ -303,8 +303,8 @@ impl<B: Backend> Fs<B> {
             .last
             .contains_key(&(ino, LockClass::Record, owner))
         {
-            self.leave_behind(ino, owner);
-            self.unlock(ino, everything(LockClass::Record, owner)).await;
+            self.abandon_changes(ino, owner);
+            self.unlock(ino, whole_file(LockClass::Record, owner)).await;
         }
     }
 
@@ -325,7 +325,7 @@ impl<B: Backend> Fs<B> {
         // it after a crash.
         for (owner, _recorded) in owners {
             if self.lock_owners.lock().remove(handle, owner) {
-                self.unlock(owner.0, everything(owner.1, owner.2)).await;
+                self.unlock(owner.0, whole_file(owner.1, owner.2)).await;
             }
         }
     }

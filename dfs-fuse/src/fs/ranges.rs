@@ -10,15 +10,15 @@ use std::sync::Arc;
 use dfs_client::Seek;
 
 use super::{
-    Fs,
+    FileSystem,
     backend::{Backend, VersionReader as _, VersionWriter as _},
     error::Error,
-    file::{Handle, WriteOffset},
+    file::{FileHandleState, WriteOffset},
 };
 
 /// The supported modes of fallocate(2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Allocate {
+pub(crate) enum FallocateMode {
     /// Extends the file to the end of the range.
     Extend,
     /// Keeps the size, even if the range lies after the end. Nothing to do, since dfs does not reserve space.
@@ -29,7 +29,7 @@ pub(crate) enum Allocate {
     Zero,
 }
 
-impl Allocate {
+impl FallocateMode {
     /// Decodes the mode of fallocate(2); `None` if dfs does not support it.
     pub(crate) fn from_mode(mode: i32) -> Option<Self> {
         const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
@@ -44,7 +44,7 @@ impl Allocate {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Copies a range from one open file to another. Returns the number of copied bytes, which may be less than `len`,
     /// and is 0 only at the end of the source.
     pub(crate) async fn copy_range(
@@ -55,14 +55,14 @@ impl<B: Backend> Fs<B> {
     ) -> Result<u64, Error> {
         let source = self.file(from.0)?;
         let target = self.file(to.0)?;
-        let Handle::Write { inode, .. } = &*target else {
-            return Err(Error::refused(
+        let FileHandleState::Write { inode, .. } = &*target else {
+            return Err(Error::rejected(
                 libc::EBADF,
                 "the target handle is not open for writing",
             ));
         };
-        let Some(reader) = self.lender(from, &source).await? else {
-            return Err(Error::refused(
+        let Some(reader) = self.shareable_version(from, &source).await? else {
+            return Err(Error::rejected(
                 libc::EOPNOTSUPP,
                 "uncommitted data cannot be shared",
             ));
@@ -77,12 +77,12 @@ impl<B: Backend> Fs<B> {
             .expect("OpenInode::writer leaves one in the slot");
         let chunk = writer.chunk_size();
         if from.1 % chunk != to.1 % chunk {
-            return Err(Error::refused(
+            return Err(Error::rejected(
                 libc::EOPNOTSUPP,
                 "the ranges are aligned differently within their chunks",
             ));
         }
-        let _changing = inode.change_by(to.0, WriteOffset::At(to.1))?;
+        let _changing = inode.begin_change_by(to.0, WriteOffset::At(to.1))?;
         let shared = writer.share_from(&reader, from.1, to.1, len).await?;
         if shared > 0 {
             return Ok(shared);
@@ -101,26 +101,26 @@ impl<B: Backend> Fs<B> {
 
     /// The committed version that a handle reads; `None` if it reads uncommitted data at this
     /// offset.
-    async fn lender(
+    async fn shareable_version(
         &self,
         (number, offset): (u64, u64),
-        source: &Handle<B>,
+        source: &FileHandleState<B>,
     ) -> Result<Option<Arc<B::Reader>>, Error> {
         match source {
-            Handle::Read { inode, .. } if let Some(version) = self.version(source).await? => {
+            FileHandleState::Read { inode, .. } if let Some(version) = self.version(source).await? => {
                 let is_appended =
                     offset >= version.size() && Self::appending(inode, &version).is_some();
                 Ok((!is_appended).then(|| version.reader()))
             }
-            source if let Some(version) = self.kept_version(number, source).await? => {
+            source if let Some(version) = self.pinned_version(number, source).await? => {
                 Ok(Some(version))
             }
-            Handle::Read { inode, .. }
-            | Handle::Write { inode, .. }
-            | Handle::Lost { inode, .. } => {
+            FileHandleState::Read { inode, .. }
+            | FileHandleState::Write { inode, .. }
+            | FileHandleState::Lost { inode, .. } => {
                 match inode.slot_in_use(&self.backend).await?.as_ref() {
                     Some(_) => Ok(None),
-                    None => self.published_for(number, source).await,
+                    None => self.committed_for(number, source).await,
                 }
             }
         }
@@ -132,33 +132,33 @@ impl<B: Backend> Fs<B> {
         number: u64,
         offset: u64,
         len: u64,
-        what: Allocate,
+        what: FallocateMode,
     ) -> Result<(), Error> {
         let handle = self.file(number)?;
-        let Handle::Write { inode, .. } = &*handle else {
-            return Err(Error::refused(
+        let FileHandleState::Write { inode, .. } = &*handle else {
+            return Err(Error::rejected(
                 libc::EBADF,
                 "the handle is not open for writing",
             ));
         };
-        if what == Allocate::KeepSize {
+        if what == FallocateMode::KeepSize {
             return Ok(());
         }
         let end = offset
             .checked_add(len)
-            .ok_or_else(|| Error::refused(libc::EFBIG, "the range exceeds the maximum file size"))?;
+            .ok_or_else(|| Error::rejected(libc::EFBIG, "the range exceeds the maximum file size"))?;
         let slot = self
             .writer_for(inode, number, WriteOffset::At(offset))
             .await?;
         let writer = slot
             .as_ref()
             .expect("OpenInode::writer leaves one in the slot");
-        let _changing = inode.change_by(number, WriteOffset::At(offset))?;
-        if matches!(what, Allocate::Punch | Allocate::Zero) {
+        let _changing = inode.begin_change_by(number, WriteOffset::At(offset))?;
+        if matches!(what, FallocateMode::Punch | FallocateMode::Zero) {
             writer.zero_range(offset, len).await?;
         }
-        if matches!(what, Allocate::Extend | Allocate::Zero) && end > writer.size() {
-            inode.stretched(writer.size());
+        if matches!(what, FallocateMode::Extend | FallocateMode::Zero) && end > writer.size() {
+            inode.on_truncate_up(writer.size());
             writer.truncate(end).await?;
         }
         Ok(())
@@ -168,27 +168,27 @@ impl<B: Backend> Fs<B> {
     pub(crate) async fn seek(&self, number: u64, offset: u64, what: Seek) -> Result<u64, Error> {
         let handle = self.file(number)?;
         let found = match &*handle {
-            Handle::Read { inode, .. } if let Some(version) = self.version(&handle).await? => {
+            FileHandleState::Read { inode, .. } if let Some(version) = self.version(&handle).await? => {
                 match Self::appending(inode, &version) {
                     Some(writer) => writer.seek(offset, what).await?,
                     None => version.reader().seek(offset, what),
                 }
             }
-            handle if let Some(version) = self.kept_version(number, handle).await? => {
+            handle if let Some(version) = self.pinned_version(number, handle).await? => {
                 version.seek(offset, what)
             }
-            Handle::Read { inode, .. }
-            | Handle::Write { inode, .. }
-            | Handle::Lost { inode, .. } => {
+            FileHandleState::Read { inode, .. }
+            | FileHandleState::Write { inode, .. }
+            | FileHandleState::Lost { inode, .. } => {
                 match inode.slot_in_use(&self.backend).await?.as_ref() {
                     Some(writer) => writer.seek(offset, what).await?,
-                    None => match self.published_for(number, &handle).await? {
+                    None => match self.committed_for(number, &handle).await? {
                         Some(reader) => reader.seek(offset, what),
                         None => None,
                     },
                 }
             }
         };
-        found.ok_or_else(|| Error::refused(libc::ENXIO, "no data or hole after this offset"))
+        found.ok_or_else(|| Error::rejected(libc::ENXIO, "no data or hole after this offset"))
     }
 }

@@ -7,8 +7,8 @@ use dfs_common::ErrorCode;
 
 use super::{
     fake::FakeCluster,
-    file::{OpenMode, Opened, WriteOffset},
-    pages::Caching,
+    file::{OpenMode, OpenReply, WriteOffset},
+    page_cache::CacheMode,
     *,
 };
 
@@ -27,7 +27,7 @@ const NOBODY: u32 = 0;
 
 struct Mount {
     cluster: FakeCluster,
-    fs: Fs<FakeCluster>,
+    fs: FileSystem<FakeCluster>,
 }
 
 impl Mount {
@@ -40,17 +40,17 @@ impl Mount {
     }
 
     /// With other options than the usual ones.
-    fn with(cluster: &FakeCluster, set: impl FnOnce(&mut Options)) -> Self {
-        let mut options = Options {
+    fn with(cluster: &FakeCluster, set: impl FnOnce(&mut MountOptions)) -> Self {
+        let mut options = MountOptions {
             root: InodeId::ROOT,
             write_once: false,
-            cache_ttl: Duration::from_secs(1),
+            attr_timeout: Duration::from_secs(1),
             keeps_killed: false,
         };
         set(&mut options);
         Self {
             cluster: cluster.clone(),
-            fs: Fs::new(cluster.clone(), options, HandoverLog::default()),
+            fs: FileSystem::new(cluster.clone(), options, CheckpointLog::default()),
         }
     }
 
@@ -68,7 +68,7 @@ impl Mount {
         (attr.ino, opened.handle)
     }
 
-    async fn open(&self, ino: InodeId, flags: i32) -> Opened {
+    async fn open(&self, ino: InodeId, flags: i32) -> OpenReply {
         self.fs
             .open(ino, OpenMode::from_flags(flags, NOBODY))
             .await
@@ -138,7 +138,7 @@ impl Killed {
         child.kill().expect("kill");
         // A zombie keeps its flags and exit code until somebody waits for it.
         for _ in 0..500 {
-            if caller::closing(child.id()) == caller::Closing::Killed(9) {
+            if procfs::close_reason(child.id()) == procfs::CloseReason::Killed(9) {
                 return Self(child);
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -155,7 +155,7 @@ impl Drop for Killed {
 }
 
 #[tokio::test]
-async fn a_small_file_takes_one_publication() {
+async fn small_file_takes_one_commit() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     mount.write(handle, 0, "hello").await;
@@ -171,7 +171,7 @@ async fn a_small_file_takes_one_publication() {
 }
 
 #[tokio::test]
-async fn an_empty_file_is_published_by_close() {
+async fn close_commits_empty_file() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     mount.fs.flush(handle, NOBODY).await.expect("flush");
@@ -181,11 +181,11 @@ async fn an_empty_file_is_published_by_close() {
 }
 
 #[tokio::test]
-async fn an_empty_file_whose_name_another_mount_has_taken_is_closed_without_an_error() {
+async fn close_of_empty_file_succeeds_after_lost_create_race() {
     let mount = Mount::new();
     let (_, silent) = mount.create("silent").await;
     let (_, late) = mount.create("late").await;
-    mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
+    mount.cluster.fail_commit(Some(ErrorCode::AlreadyExists));
     mount.close(silent).await;
     assert_eq!(mount.cluster.take_log(), ["publish_and_finish", "finish"]);
     mount
@@ -193,7 +193,7 @@ async fn an_empty_file_whose_name_another_mount_has_taken_is_closed_without_an_e
         .fsync(late)
         .await
         .expect("there is nothing to lose");
-    mount.cluster.fail_publish(None);
+    mount.cluster.fail_commit(None);
     mount.write(late, 0, "text").await;
     mount.close(late).await;
     assert_eq!(
@@ -204,14 +204,14 @@ async fn an_empty_file_whose_name_another_mount_has_taken_is_closed_without_an_e
 }
 
 #[tokio::test]
-async fn an_empty_file_that_has_lost_its_name_to_another_mount_is_named_as_the_obstacle_to_an_upgrade()
+async fn lost_create_race_blocks_upgrade()
  {
     let mount = Mount::new();
     let (_, empty) = mount.create("log").await;
-    mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
+    mount.cluster.fail_commit(Some(ErrorCode::AlreadyExists));
     let refused = mount
         .fs
-        .publish_all()
+        .commit_all()
         .await
         .expect_err("it would be lost")
         .to_string();
@@ -220,31 +220,31 @@ async fn an_empty_file_that_has_lost_its_name_to_another_mount_is_named_as_the_o
         "{refused}"
     );
     mount.close(empty).await;
-    mount.fs.publish_all().await.expect("nothing is open");
+    mount.fs.commit_all().await.expect("nothing is open");
 }
 
 #[tokio::test]
-async fn an_upgrade_that_cannot_publish_spoils_nothing() {
+async fn failed_upgrade_commit_keeps_writer_usable() {
     let mount = Mount::new();
     let (_, written) = mount.create("f").await;
     mount.write(written, 0, "one ").await;
     for code in [ErrorCode::Io, ErrorCode::NoSpace, ErrorCode::NotEnoughNodes] {
-        mount.cluster.fail_publish(Some(code));
+        mount.cluster.fail_commit(Some(code));
         mount
             .fs
-            .publish_all()
+            .commit_all()
             .await
             .expect_err("nothing takes the data");
     }
-    mount.cluster.fail_publish(None);
+    mount.cluster.fail_commit(None);
     mount.write(written, 4, "two").await;
-    mount.fs.publish_all().await.expect("it works again");
+    mount.fs.commit_all().await.expect("it works again");
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one two"[..]));
     mount.close(written).await;
 }
 
 #[tokio::test]
-async fn writes_go_on_after_a_flush_of_a_duplicate() {
+async fn writes_continue_after_flush_of_duplicate() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     mount.write(handle, 0, "one").await;
@@ -260,7 +260,7 @@ async fn writes_go_on_after_a_flush_of_a_duplicate() {
 }
 
 #[tokio::test]
-async fn a_killed_writer_publishes_nothing() {
+async fn killed_writer_commits_nothing() {
     let mount = Mount::new();
     let killed = Killed::new();
     let (ino, handle) = mount.create("f").await;
@@ -280,11 +280,11 @@ async fn a_killed_writer_publishes_nothing() {
 }
 
 #[tokio::test]
-async fn a_process_that_exits_publishes() {
+async fn process_exit_commits() {
     let mount = Mount::new();
     let mut child = std::process::Command::new("true").spawn().expect("spawn");
     for _ in 0..500 {
-        if caller::closing(child.id()) == caller::Closing::AtExit {
+        if procfs::close_reason(child.id()) == procfs::CloseReason::AtExit {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -303,7 +303,7 @@ async fn a_process_that_exits_publishes() {
 }
 
 #[tokio::test]
-async fn what_a_killed_child_left_is_published_by_its_parent() {
+async fn parent_commits_data_of_killed_child() {
     let mount = Mount::new();
     let killed = Killed::new();
     let (_, handle) = mount.create("f").await;
@@ -338,7 +338,7 @@ async fn handles_of_one_inode_share_a_writer() {
 }
 
 #[tokio::test]
-async fn appends_go_to_the_end_whatever_the_kernel_thinks() {
+async fn append_ignores_kernel_offset() {
     let mount = Mount::new();
     let ino = mount.file("f", "12345").await;
     let handle = mount.open(ino, WRITE).await.handle;
@@ -372,16 +372,16 @@ async fn opening_for_writing_without_a_write_changes_nothing() {
 }
 
 #[tokio::test]
-async fn errors_are_repeated_until_the_last_handle_is_gone() {
+async fn errors_are_sticky_until_last_release() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
-    mount.cluster.fail_publish(Some(ErrorCode::NoSpace));
+    mount.cluster.fail_commit(Some(ErrorCode::NoSpace));
     assert_eq!(
         mount.fs.fsync(handle).await.expect_err("fails").errno(),
         libc::ENOSPC
     );
-    mount.cluster.fail_publish(None);
+    mount.cluster.fail_commit(None);
     assert_eq!(
         mount
             .fs
@@ -406,7 +406,7 @@ async fn errors_are_repeated_until_the_last_handle_is_gone() {
 }
 
 #[tokio::test]
-async fn a_time_set_between_write_and_close_survives_the_publication() {
+async fn mtime_set_before_close_survives_commit() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
@@ -437,14 +437,14 @@ async fn a_time_set_between_write_and_close_survives_the_publication() {
 }
 
 #[tokio::test]
-async fn a_write_at_once_needs_a_writer_and_stays_in_one_chunk() {
+async fn fast_path_write_needs_writer_and_single_chunk() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let handle = mount.open(ino, WRITE).await.handle;
     assert!(
         mount
             .fs
-            .write_at_once(handle, WriteOffset::At(0), b"T")
+            .try_write(handle, WriteOffset::At(0), b"T")
             .await
             .is_none(),
         "a writer must be opened first"
@@ -453,14 +453,14 @@ async fn a_write_at_once_needs_a_writer_and_stays_in_one_chunk() {
     assert!(matches!(
         mount
             .fs
-            .write_at_once(handle, WriteOffset::At(1), b"E")
+            .try_write(handle, WriteOffset::At(1), b"E")
             .await,
         Some(Ok(()))
     ));
     assert!(
         mount
             .fs
-            .write_at_once(handle, WriteOffset::At((1 << 22) - 1), b"XX")
+            .try_write(handle, WriteOffset::At((1 << 22) - 1), b"XX")
             .await
             .is_none(),
         "over the end of a chunk"
@@ -470,7 +470,7 @@ async fn a_write_at_once_needs_a_writer_and_stays_in_one_chunk() {
     let append = mount.open(ino, WRITE).await.handle;
     mount.write(append, 4, "!").await;
     assert!(matches!(
-        mount.fs.write_at_once(append, WriteOffset::End, b"?").await,
+        mount.fs.try_write(append, WriteOffset::End, b"?").await,
         Some(Ok(()))
     ));
     mount.close(append).await;
@@ -512,7 +512,7 @@ async fn attributes_of_a_removed_new_file_can_still_be_changed() {
 }
 
 #[tokio::test]
-async fn attributes_of_a_new_file_go_with_its_publication() {
+async fn attributes_of_new_file_are_deferred_to_commit() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     mount.write(handle, 0, "x").await;
@@ -540,16 +540,16 @@ async fn attributes_of_a_new_file_go_with_its_publication() {
             .await
             .expect("set");
     }
-    let facts = |attr: Attr| (attr.uid, attr.gid, attr.atime_ns, attr.mtime_ns, attr.mode);
+    let source = |attr: Attr| (attr.uid, attr.gid, attr.atime_ns, attr.mtime_ns, attr.mode);
     let set = (7, 8, 41, 42, 0o600);
     assert_eq!(
-        facts(mount.fs.getattr(ino, None).await.expect("found").attr),
+        source(mount.fs.getattr(ino, None).await.expect("found").attr),
         set,
         "seen here at once"
     );
-    assert_ne!(facts(mount.cluster.attr(ino)), set, "no call of their own");
+    assert_ne!(source(mount.cluster.attr(ino)), set, "no call of their own");
     mount.close(handle).await;
-    assert_eq!(facts(mount.cluster.attr(ino)), set);
+    assert_eq!(source(mount.cluster.attr(ino)), set);
     mount
         .fs
         .setattr(
@@ -590,20 +590,20 @@ async fn an_open_reader_keeps_its_version_and_its_size() {
     );
     assert_eq!(mount.size(ino, Some(old.handle)).await, (12, false));
     let new = mount.open(ino, READ).await;
-    assert_eq!(new.caching, Caching::Bypass);
+    assert_eq!(new.caching, CacheMode::Bypass);
     assert_eq!(mount.read(new.handle).await, "new");
     mount.fs.release(old.handle).await;
     assert_eq!(mount.size(ino, None).await, (3, true));
-    assert_eq!(mount.open(ino, READ).await.caching, Caching::Fresh);
+    assert_eq!(mount.open(ino, READ).await.caching, CacheMode::Fresh);
 }
 
 #[tokio::test]
-async fn a_file_that_was_never_published_is_read_through_its_writer() {
+async fn uncommitted_file_is_read_through_writer() {
     let mount = Mount::new();
     let (ino, writer) = mount.create("f").await;
     mount.write(writer, 0, "live").await;
     let reader = mount.open(ino, READ).await;
-    assert_eq!(reader.caching, Caching::Bypass);
+    assert_eq!(reader.caching, CacheMode::Bypass);
     assert_eq!(mount.read(reader.handle).await, "live");
     mount.write(writer, 4, " text").await;
     mount.close(writer).await;
@@ -615,7 +615,7 @@ async fn a_file_that_was_never_published_is_read_through_its_writer() {
 }
 
 #[tokio::test]
-async fn truncate_by_path_publishes_at_once() {
+async fn truncate_by_path_commits_immediately() {
     let mount = Mount::new();
     let ino = mount.file("f", "12345").await;
     let found = mount
@@ -662,7 +662,7 @@ async fn truncate_by_path_publishes_at_once() {
 }
 
 #[tokio::test]
-async fn a_removed_file_stays_usable_for_those_who_have_it_open() {
+async fn unlinked_file_stays_usable_while_open() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let reader = mount.open(ino, READ).await.handle;
@@ -686,7 +686,7 @@ async fn a_removed_file_stays_usable_for_those_who_have_it_open() {
 }
 
 #[tokio::test]
-async fn a_removed_file_opened_for_both_can_be_read_before_it_was_written() {
+async fn unlinked_read_write_file_is_readable_before_first_write() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let both = mount.open(ino, libc::O_RDWR).await.handle;
@@ -700,7 +700,7 @@ async fn a_removed_file_opened_for_both_can_be_read_before_it_was_written() {
 }
 
 #[tokio::test]
-async fn a_file_removed_while_it_is_created_goes_on_for_its_writer() {
+async fn unlinked_new_file_stays_writable() {
     let mount = Mount::new();
     for replace in [false, true] {
         let (ino, handle) = mount.create("f").await;
@@ -736,7 +736,7 @@ async fn a_file_removed_while_it_is_created_goes_on_for_its_writer() {
 }
 
 #[tokio::test]
-async fn exclusive_creation_and_creation_of_what_exists() {
+async fn create_of_existing_file_honours_o_excl() {
     let mount = Mount::new();
     let ino = mount.file("f", "text").await;
     let mode = OpenMode::from_flags(WRITE | libc::O_CREAT | libc::O_EXCL, NOBODY);
@@ -769,11 +769,11 @@ async fn exclusive_creation_and_creation_of_what_exists() {
 }
 
 #[tokio::test]
-async fn df_answers_from_memory_while_metadata_is_away() {
+async fn statfs_uses_cache_while_metadata_is_unreachable() {
     let mount = Mount::new();
     mount.fs.getattr(InodeId::ROOT, None).await.expect("root");
     assert_eq!(mount.fs.statfs().await.capacity_bytes, 1000);
-    mount.cluster.go_away();
+    mount.cluster.make_unreachable();
     assert_eq!(
         mount
             .fs
@@ -787,7 +787,7 @@ async fn df_answers_from_memory_while_metadata_is_away() {
 }
 
 #[tokio::test]
-async fn attributes_of_dfs_itself() {
+async fn virtual_xattrs() {
     let mount = Mount::new();
     let ino = mount.file("f", "abc").await;
     let sum = mount
@@ -800,7 +800,7 @@ async fn attributes_of_dfs_itself() {
         b"ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
     );
     assert_eq!(mount.fs.listxattr(ino, true).await.expect("list"), b"");
-    let mode = xattr::SetMode {
+    let mode = xattr::XattrSetMode {
         create: false,
         replace: false,
     };
@@ -854,12 +854,12 @@ async fn the_checksum_of_a_large_file_takes_several_calls() {
         .await
         .expect("sum");
     for _ in 0..2 {
-        mount.cluster.answer_reads(2);
+        mount.cluster.limit_reads(2);
         let late =
             tokio::time::timeout(Duration::ZERO, mount.fs.getxattr(ino, b"user.dfs.sha256")).await;
         assert!(late.is_err());
     }
-    mount.cluster.answer_reads(1);
+    mount.cluster.limit_reads(1);
     assert_eq!(
         mount
             .fs
@@ -879,7 +879,7 @@ async fn the_checksum_of_a_large_file_takes_several_calls() {
 }
 
 #[tokio::test]
-async fn nothing_is_emptied_for_who_has_been_told_that_it_failed() {
+async fn cancelled_request_truncates_nothing() {
     let mount = Mount::new();
     let ino = mount.file("f", "one").await;
     let writing = mount.open(ino, WRITE).await;
@@ -909,7 +909,7 @@ async fn nothing_is_emptied_for_who_has_been_told_that_it_failed() {
 }
 
 #[tokio::test]
-async fn who_reads_and_may_write_keeps_his_version_until_somebody_writes() {
+async fn read_write_handle_pins_version_until_first_write() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     let ino = mount.file("f", "one").await;
@@ -923,7 +923,7 @@ async fn who_reads_and_may_write_keeps_his_version_until_somebody_writes() {
         .inodes
         .get(ino)
         .expect("open")
-        .hold(&mount.cluster)
+        .acquire_lease(&mount.cluster)
         .await
         .expect("hold");
     assert_eq!(mount.read(first.handle).await, "one");
@@ -948,7 +948,7 @@ async fn who_reads_and_may_write_keeps_his_version_until_somebody_writes() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_open_and_synced_can_be_written_on_after_its_session_has_ended() {
+async fn synced_file_stays_writable_after_session_expiry() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     let ino = mount.file("db", "one").await;
@@ -997,7 +997,7 @@ async fn a_file_that_is_open_and_synced_can_be_written_on_after_its_session_has_
 }
 
 #[tokio::test]
-async fn who_opens_for_writing_does_not_suffer_from_a_session_that_has_ended() {
+async fn open_for_write_replaces_expired_writer() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let daemon = mount.open(ino, WRITE).await;
@@ -1022,7 +1022,7 @@ async fn who_opens_for_writing_does_not_suffer_from_a_session_that_has_ended() {
 }
 
 #[tokio::test]
-async fn the_writer_of_a_new_file_does_not_replace_one_that_holds_it() {
+async fn late_create_does_not_replace_existing_writer() {
     let mount = Mount::new();
     let file = NewFile {
         mode: 0o644,
@@ -1050,7 +1050,7 @@ async fn the_writer_of_a_new_file_does_not_replace_one_that_holds_it() {
 }
 
 #[tokio::test]
-async fn a_name_that_a_failed_creation_left_behind_is_free_when_the_cluster_has_heard_of_that() {
+async fn name_of_failed_create_is_reusable_after_cleanup() {
     let mount = Mount::new();
     let file = NewFile {
         mode: 0o600,
@@ -1090,7 +1090,7 @@ async fn a_name_that_a_failed_creation_left_behind_is_free_when_the_cluster_has_
 }
 
 #[tokio::test]
-async fn a_failed_creation_does_not_hide_what_another_mount_has_published() {
+async fn failed_create_does_not_hide_committed_file() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     mount
@@ -1114,18 +1114,18 @@ async fn a_failed_creation_does_not_hide_what_another_mount_has_published() {
 }
 
 #[tokio::test]
-async fn a_handle_whose_bytes_are_lost_cannot_set_the_size() {
+async fn lost_handle_cannot_truncate() {
     let mount = Mount::new();
     let ino = mount.file("f", "one").await;
-    let handover_log = HandoverLog::default();
-    let inode = mount.fs.inodes.acquire(ino, super::inode::Role::Read);
-    let _recorded = handover_log
-        .add(super::handover::HandoverRecord::Lost { handle: 7, ino })
+    let checkpoint_log = CheckpointLog::default();
+    let inode = mount.fs.inodes.acquire(ino, super::inode::AccessMode::Read);
+    let _recorded = checkpoint_log
+        .add(super::takeover::CheckpointRecord::Lost { handle: 7, ino })
         .expect("record");
     mount
         .fs
         .handles
-        .insert(7, super::file::Handle::Lost { inode, _recorded });
+        .insert(7, super::file::FileHandleState::Lost { inode, _recorded });
     let cut = mount
         .fs
         .setattr(ino, Some(7), Some(1), SetAttr::default())
@@ -1136,7 +1136,7 @@ async fn a_handle_whose_bytes_are_lost_cannot_set_the_size() {
 }
 
 #[tokio::test]
-async fn a_write_that_failed_half_way_is_not_published() {
+async fn partial_write_is_not_committed() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let writing = mount.open(ino, WRITE | libc::O_TRUNC).await;
@@ -1144,7 +1144,7 @@ async fn a_write_that_failed_half_way_is_not_published() {
     assert!(
         mount
             .fs
-            .drop_set_id(writing.handle, WriteOffset::At(0))
+            .clear_set_id(writing.handle, WriteOffset::At(0))
             .await
             .is_err(),
         "whether it has such bits is not known"
@@ -1158,7 +1158,7 @@ async fn a_write_that_failed_half_way_is_not_published() {
 }
 
 #[tokio::test]
-async fn a_first_write_that_failed_is_told_by_close() {
+async fn close_reports_failed_first_write() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let writing = mount.open(ino, WRITE).await;
@@ -1166,7 +1166,7 @@ async fn a_first_write_that_failed_is_told_by_close() {
     assert!(
         mount
             .fs
-            .drop_set_id(writing.handle, WriteOffset::At(0))
+            .clear_set_id(writing.handle, WriteOffset::At(0))
             .await
             .is_err(),
         "whether it has such bits is not known"
@@ -1179,7 +1179,7 @@ async fn a_first_write_that_failed_is_told_by_close() {
 }
 
 #[tokio::test]
-async fn a_name_made_by_a_rename_is_looked_up_again() {
+async fn rename_target_is_invalidated() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let renamed = async |flags| {
@@ -1191,10 +1191,10 @@ async fn a_name_made_by_a_rename_is_looked_up_again() {
     let forgotten = || {
         mount
             .fs
-            .coherence()
-            .with_settling(vec![], Instant::now() + Duration::from_secs(10))
+            .cache()
+            .entries_to_invalidate(vec![], Instant::now() + Duration::from_secs(10))
     };
-    mount.fs.coherence().renew(Instant::now());
+    mount.fs.cache().renew(Instant::now());
     renamed(RenameFlags::default()).await.expect("rename");
     assert_eq!(
         forgotten(),

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use dfs_common::{InodeId, Layout, checksum::Sha256};
 
 use super::{
-    Fs,
+    FileSystem,
     backend::{Backend, VersionReader as _},
     error::Error,
-    inode::open_published,
+    inode::open_committed,
 };
 
 /// Prefix of the virtual attributes.
@@ -37,31 +37,31 @@ const KERNEL_NAMES: [&[u8]; 6] = [
 
 /// The hash state of a partly read version.
 #[derive(Default)]
-pub(super) struct Hashed {
+pub(super) struct PartialHash {
     hash: Sha256,
     bytes: u64,
 }
 
 /// Flags of setxattr(2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct SetMode {
+pub(crate) struct XattrSetMode {
     /// The attribute must not exist yet.
     pub(crate) create: bool,
     /// The attribute must exist.
     pub(crate) replace: bool,
 }
 
-fn check_kept(name: &[u8]) -> Result<(), Error> {
+fn check_writable(name: &[u8]) -> Result<(), Error> {
     if name.starts_with(VIRTUAL_PREFIX) {
-        return Err(Error::refused(
+        return Err(Error::rejected(
             libc::EPERM,
             "user.dfs.* attributes are read-only",
         ));
     }
-    if is_kept(name) {
+    if is_stored_xattr(name) {
         Ok(())
     } else {
-        Err(Error::refused(
+        Err(Error::rejected(
             libc::EOPNOTSUPP,
             "unsupported extended attribute",
         ))
@@ -69,23 +69,23 @@ fn check_kept(name: &[u8]) -> Result<(), Error> {
 }
 
 /// Whether the cluster stores attributes with this name. All others are handled by the mount.
-pub(crate) fn is_kept(name: &[u8]) -> bool {
+pub(crate) fn is_stored_xattr(name: &[u8]) -> bool {
     [&b"user."[..], b"trusted.", b"security."]
         .iter()
         .any(|prefix| name.starts_with(prefix))
         && !KERNEL_NAMES.contains(&name)
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     pub(crate) async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
         match name {
             b"user.dfs.sha256" => self.sha256(ino).await,
             b"user.dfs.replicas" => self.replicas(ino).await,
             _ if name.starts_with(VIRTUAL_PREFIX) => {
-                Err(Error::refused(libc::ENODATA, "no such attribute"))
+                Err(Error::rejected(libc::ENODATA, "no such attribute"))
             }
-            _ if is_kept(name) => Ok(self.backend.getxattr(ino, name).await?),
-            _ => Err(Error::refused(
+            _ if is_stored_xattr(name) => Ok(self.backend.getxattr(ino, name).await?),
+            _ => Err(Error::rejected(
                 libc::EOPNOTSUPP,
                 "unsupported extended attribute",
             )),
@@ -109,20 +109,20 @@ impl<B: Backend> Fs<B> {
         ino: InodeId,
         name: &[u8],
         value: &[u8],
-        mode: SetMode,
+        mode: XattrSetMode,
     ) -> Result<(), Error> {
-        check_kept(name)?;
+        check_writable(name)?;
         self.backend
             .setxattr(ino, name, value, mode.create, mode.replace)
             .await?;
-        self.coherence.changed_here(ino);
+        self.cache.record_local_change(ino);
         Ok(())
     }
 
     pub(crate) async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
-        check_kept(name)?;
+        check_writable(name)?;
         self.backend.removexattr(ino, name).await?;
-        self.coherence.changed_here(ino);
+        self.cache.record_local_change(ino);
         Ok(())
     }
 
@@ -132,9 +132,9 @@ impl<B: Backend> Fs<B> {
     /// Hashing a large file outlasts the request timeout, which drops this future, so the hash
     /// state is kept for the next call.
     async fn sha256(&self, ino: InodeId) -> Result<Vec<u8>, Error> {
-        let reader = open_published(&*self.backend, ino).await.map_err(no_file)?;
+        let reader = open_committed(&*self.backend, ino).await.map_err(enodata_unless_file)?;
         let Some(reader) = reader else {
-            return Err(Error::refused(libc::ENODATA, "the file has no committed version"));
+            return Err(Error::rejected(libc::ENODATA, "the file has no committed version"));
         };
         let Layout::Replicated {
             file_id,
@@ -155,7 +155,7 @@ impl<B: Backend> Fs<B> {
         while hashed.bytes < size {
             let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;
             if pieces.iter().all(Bytes::is_empty) {
-                return Err(Error::refused(
+                return Err(Error::rejected(
                     libc::EIO,
                     "the file is shorter than its layout",
                 ));
@@ -175,7 +175,7 @@ impl<B: Backend> Fs<B> {
             .backend
             .layout(ino)
             .await
-            .map_err(|error| no_file(error.into()))?;
+            .map_err(|error| enodata_unless_file(error.into()))?;
         let Layout::Replicated { chunks, .. } = layout;
         let mut text = String::new();
         for (index, chunk) in chunks.iter().enumerate() {
@@ -203,10 +203,10 @@ impl<B: Backend> Fs<B> {
 }
 
 /// Maps errors that mean "not a committed file" to ENODATA.
-fn no_file(error: Error) -> Error {
+fn enodata_unless_file(error: Error) -> Error {
     match error.errno() {
         libc::EISDIR | libc::EINVAL | libc::ENOENT | libc::ESTALE => {
-            Error::refused(libc::ENODATA, "only committed files have this attribute")
+            Error::rejected(libc::ENODATA, "only committed files have this attribute")
         }
         _ => error,
     }

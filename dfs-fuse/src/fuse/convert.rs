@@ -6,7 +6,7 @@ use dfs_client::StatFs;
 use dfs_common::{Attr, FileKind, SetTime};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, TimeOrNow};
 
-use crate::fs::{dir::Listing, file::Opened, pages::Caching};
+use crate::fs::{dir::ListingCacheMode, file::OpenReply, page_cache::CacheMode};
 
 /// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
 /// buffers large enough that line-by-line writers do not send a request per 4 KiB.
@@ -93,7 +93,7 @@ pub(super) fn attr(attr: &Attr) -> FileAttr {
 }
 
 /// Attributes of a negative entry. The kernel only checks that the inode number is 0.
-pub(super) fn nothing() -> FileAttr {
+pub(super) fn negative_attr() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),
         size: 0,
@@ -114,11 +114,11 @@ pub(super) fn nothing() -> FileAttr {
 }
 
 /// Open flags that select the page cache mode and whether the kernel sends FLUSH.
-pub(super) fn fopen_flags(opened: Opened) -> FopenFlags {
+pub(super) fn fopen_flags(opened: OpenReply) -> FopenFlags {
     let pages = match opened.caching {
-        Caching::Keep => FopenFlags::FOPEN_KEEP_CACHE,
-        Caching::Fresh => FopenFlags::empty(),
-        Caching::Bypass => FopenFlags::FOPEN_DIRECT_IO,
+        CacheMode::Keep => FopenFlags::FOPEN_KEEP_CACHE,
+        CacheMode::Fresh => FopenFlags::empty(),
+        CacheMode::Bypass => FopenFlags::FOPEN_DIRECT_IO,
     };
     if opened.wants_flush {
         pages
@@ -128,20 +128,20 @@ pub(super) fn fopen_flags(opened: Opened) -> FopenFlags {
 }
 
 /// Open flags that select the readdir cache mode.
-pub(super) fn listing_flags(listing: Listing) -> FopenFlags {
+pub(super) fn listing_flags(listing: ListingCacheMode) -> FopenFlags {
     match listing {
-        Listing::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
-        Listing::Fresh => FopenFlags::FOPEN_CACHE_DIR,
+        ListingCacheMode::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
+        ListingCacheMode::Fresh => FopenFlags::FOPEN_CACHE_DIR,
         // Without FOPEN_CACHE_DIR the kernel neither reads nor fills the cache. FOPEN_KEEP_CACHE
         // only stops it from dropping a listing that other handles use.
-        Listing::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
+        ListingCacheMode::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
     }
 }
 
 /// Replies with usable space: raw space divided by the replication factor.
 pub(super) fn reply_statfs(space: &StatFs, reply: ReplyStatfs) {
-    let copies = u64::from(space.replication.max(1));
-    let units = |bytes: u64| bytes / copies / SPACE_UNIT_BYTES;
+    let replicas = u64::from(space.replication.max(1));
+    let units = |bytes: u64| bytes / replicas / SPACE_UNIT_BYTES;
     let unit = u32::try_from(SPACE_UNIT_BYTES).expect("small");
     let free = units(space.capacity_bytes.saturating_sub(space.used_bytes));
     let available = units(space.available_bytes).min(free);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn times_before_the_epoch_are_put_right() {
+    fn times_before_the_epoch_are_corrected() {
         // This is how fuser passes -2 s + 0.5 s.
         let wrong = UNIX_EPOCH - Duration::new(2, 500_000_000);
         assert_eq!(
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_nodes() {
+    fn mknod_modes_are_decoded() {
         assert_eq!(node_kind(libc::S_IFREG | 0o644), Some(FileKind::File));
         assert_eq!(node_kind(0o644), Some(FileKind::File));
         assert_eq!(node_kind(libc::S_IFIFO), Some(FileKind::Fifo));

@@ -12,11 +12,11 @@ use dfs_client::LockRequest;
 use dfs_common::lock::{LockClass, LockMode};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
 
-use super::{answer::Adapter, flights::Asked, operation::Operation};
+use super::{dispatch::FuseAdapter, inflight::RequestContext, operation::Operation};
 use crate::fs::{
-    caller::{self, Call},
+    procfs::{self, Syscall},
     cancellation,
-    changers::Process,
+    dirty_owners::CallerId,
     error::Error,
 };
 
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A range of bytes and the requested lock, as in fcntl(2). flock(2) sends a range that covers all bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Range {
+pub(super) struct LockRange {
     pub(super) start: u64,
     /// Last byte of the range.
     pub(super) end: u64,
@@ -35,7 +35,7 @@ pub(super) struct Range {
     pub(super) pid: u32,
 }
 
-impl Range {
+impl LockRange {
     pub(super) fn request(self, class: LockClass, owner: LockOwner) -> LockRequest {
         let kind = if self.typ == libc::F_WRLCK {
             LockMode::Exclusive
@@ -74,13 +74,13 @@ pub(super) fn typ(kind: LockMode) -> i32 {
 ///
 /// # Errors
 /// ETIMEDOUT if the request was cancelled.
-async fn class_of(pid: u32, range: Range) -> Result<LockClass, Error> {
+async fn class_of(pid: u32, range: LockRange) -> Result<LockClass, Error> {
     loop {
-        match caller::locking_call(pid) {
-            Call::Locks(class) => return Ok(class),
-            Call::Unknown => return Ok(range.likely_class()),
+        match procfs::locking_syscall(pid) {
+            Syscall::Locks(class) => return Ok(class),
+            Syscall::Unknown => return Ok(range.likely_class()),
             // The caller is about to block, because it waits for this reply.
-            Call::Running => {}
+            Syscall::Running => {}
         }
         cancellation::check()?;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -88,19 +88,19 @@ async fn class_of(pid: u32, range: Range) -> Result<LockClass, Error> {
 }
 
 /// The process that sent a request.
-pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> Process {
-    Process {
+pub(super) fn process(req: &Request, owner: Option<LockOwner>) -> CallerId {
+    CallerId {
         owner: owner.map(|owner| owner.0),
         thread: req.pid(),
     }
 }
 
-impl Adapter {
+impl FuseAdapter {
     pub(super) fn set_lock(
         &self,
         req: &Request,
         (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
-        range: Range,
+        range: LockRange,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
@@ -108,18 +108,18 @@ impl Adapter {
         if range.typ == libc::F_UNLCK {
             let work = async move {
                 // Commit before unlocking, so that the next lock holder sees the data.
-                let published = fs.publish_locked(fh.0).await;
+                let committed = fs.commit_before_unlock(fh.0).await;
                 // The kernel uses different owners for the two classes, so one of the calls is a
                 // no-op.
                 for class in [LockClass::Record, LockClass::Flock] {
                     fs.unlock(fs.inode(ino.0), range.request(class, owner))
                         .await;
                 }
-                published
+                committed
             };
-            return self.empty(Asked::new(Operation::Unlock, ino, req), work, reply);
+            return self.spawn_empty(RequestContext::new(Operation::Unlock, ino, req), work, reply);
         }
-        let asked = Asked::new(
+        let asked = RequestContext::new(
             if sleep {
                 Operation::SetlkWait
             } else {
@@ -128,21 +128,21 @@ impl Adapter {
             ino,
             req,
         );
-        let given_up = Arc::new(AtomicBool::new(false));
-        let back = Arc::clone(&self.fs);
-        let stop = Arc::clone(&given_up);
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let cleanup_fs = Arc::clone(&self.fs);
+        let stop = Arc::clone(&cancelled);
         let work = async move {
             let request = range.request(class_of(asked.pid, range).await?, owner);
-            fs.publish_before_sharing(fh.0, fs.inode(ino.0), request)
+            fs.commit_before_downgrade(fh.0, fs.inode(ino.0), request)
                 .await?;
-            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &given_up)
+            fs.lock(fh.0, fs.inode(ino.0), request, sleep, &cancelled)
                 .await
                 .map(|()| request)
         };
-        let give_back = move |request: LockRequest| async move {
-            back.unlock(back.inode(ino.0), request).await
+        let cleanup = move |request: LockRequest| async move {
+            cleanup_fs.unlock(cleanup_fs.inode(ino.0), request).await
         };
-        self.ask_for(asked, work, give_back, move |outcome| match outcome {
+        self.spawn_with_cleanup(asked, work, cleanup, move |outcome| match outcome {
             Ok(_) => reply.ok(),
             Err(errno) => {
                 stop.store(true, Ordering::Relaxed);
@@ -164,28 +164,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_caller_is_awaited_until_it_sleeps_in_its_call_or_has_its_answer() {
+    async fn lock_class_waits_until_caller_blocks_or_is_cancelled() {
         let held = tempfile::NamedTempFile::new().expect("tmp");
         held.as_file().lock().expect("free");
         let file = File::open(held.path()).expect("open");
         let is_busy = Arc::new(AtomicBool::new(true));
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let busy = Arc::clone(&is_busy);
         let caller = thread::spawn(move || {
-            tell.send(fs::read_link("/proc/thread-self"))
+            sender.send(fs::read_link("/proc/thread-self"))
                 .expect("awaited");
             while busy.load(Ordering::Relaxed) {
                 hint::spin_loop();
             }
             file.lock()
         });
-        let link = told.recv().expect("the thread runs").expect("thread id");
+        let link = receiver.recv().expect("the thread runs").expect("thread id");
         let pid = link
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok())
             .expect("a number");
         // Not a range of flock(2), which the caller is about to call.
-        let range = Range {
+        let range = LockRange {
             start: 1,
             end: 2,
             typ: libc::F_WRLCK,
@@ -194,8 +194,8 @@ mod tests {
         timeout(POLL_INTERVAL * 200, class_of(pid, range))
             .await
             .expect_err("the caller is not blocked yet");
-        let answered = Arc::new(AtomicBool::new(true));
-        cancellation::scope(answered, class_of(pid, range))
+        let cancelled = Arc::new(AtomicBool::new(true));
+        cancellation::scope(cancelled, class_of(pid, range))
             .await
             .expect_err("the request was cancelled");
         is_busy.store(false, Ordering::Relaxed);

@@ -53,9 +53,9 @@ enum Property {
     /// Acquires or releases handles or locks.
     CountsHandles,
     /// Must not be executed twice.
-    OnlyOnce,
+    NotIdempotent,
     /// May upload or download chunks.
-    MovesChunks,
+    TransfersData,
     /// Read-only, and its future owns the reply.
     OwnsReply,
 }
@@ -64,42 +64,42 @@ impl Operation {
     /// Name and properties of each operation. A single match without a wildcard, so that a new operation has to be
     /// classified.
     fn describe(self) -> (&'static str, &'static [Property]) {
-        use Property::{ChangesNames, CountsHandles, MovesChunks, OnlyOnce, OwnsReply};
+        use Property::{ChangesNames, CountsHandles, TransfersData, NotIdempotent, OwnsReply};
         match self {
             Self::Lookup => ("lookup", &[]),
             Self::Getattr => ("getattr", &[]),
-            Self::Setattr => ("setattr", &[ChangesNames, CountsHandles, MovesChunks]),
+            Self::Setattr => ("setattr", &[ChangesNames, CountsHandles, TransfersData]),
             Self::Readlink => ("readlink", &[]),
-            Self::Mknod => ("mknod", &[ChangesNames, OnlyOnce]),
-            Self::Mkdir => ("mkdir", &[ChangesNames, OnlyOnce]),
-            Self::Unlink => ("unlink", &[ChangesNames, OnlyOnce]),
-            Self::Rmdir => ("rmdir", &[ChangesNames, OnlyOnce]),
-            Self::Symlink => ("symlink", &[ChangesNames, OnlyOnce]),
-            Self::Rename => ("rename", &[ChangesNames, OnlyOnce]),
-            Self::Link => ("link", &[ChangesNames, OnlyOnce]),
+            Self::Mknod => ("mknod", &[ChangesNames, NotIdempotent]),
+            Self::Mkdir => ("mkdir", &[ChangesNames, NotIdempotent]),
+            Self::Unlink => ("unlink", &[ChangesNames, NotIdempotent]),
+            Self::Rmdir => ("rmdir", &[ChangesNames, NotIdempotent]),
+            Self::Symlink => ("symlink", &[ChangesNames, NotIdempotent]),
+            Self::Rename => ("rename", &[ChangesNames, NotIdempotent]),
+            Self::Link => ("link", &[ChangesNames, NotIdempotent]),
             Self::Open => ("open", &[ChangesNames, CountsHandles]),
-            Self::Create => ("create", &[ChangesNames, CountsHandles, OnlyOnce]),
-            Self::Read => ("read", &[MovesChunks]),
-            Self::Write => ("write", &[MovesChunks]),
-            Self::Append => ("append", &[OnlyOnce, MovesChunks]),
-            Self::Flush => ("flush", &[MovesChunks]),
-            Self::Fsync => ("fsync", &[MovesChunks]),
-            Self::Release => ("release", &[CountsHandles, MovesChunks]),
+            Self::Create => ("create", &[ChangesNames, CountsHandles, NotIdempotent]),
+            Self::Read => ("read", &[TransfersData]),
+            Self::Write => ("write", &[TransfersData]),
+            Self::Append => ("append", &[NotIdempotent, TransfersData]),
+            Self::Flush => ("flush", &[TransfersData]),
+            Self::Fsync => ("fsync", &[TransfersData]),
+            Self::Release => ("release", &[CountsHandles, TransfersData]),
             Self::Getlk => ("getlk", &[]),
-            Self::Setlk => ("setlk", &[CountsHandles, MovesChunks]),
+            Self::Setlk => ("setlk", &[CountsHandles, TransfersData]),
             Self::SetlkWait => ("setlkw", &[]),
-            Self::Unlock => ("unlock", &[CountsHandles, MovesChunks]),
+            Self::Unlock => ("unlock", &[CountsHandles, TransfersData]),
             Self::Readdir => ("readdir", &[OwnsReply]),
             Self::Readdirplus => ("readdirplus", &[OwnsReply]),
             Self::Statfs => ("statfs", &[]),
-            Self::Setxattr => ("setxattr", &[OnlyOnce]),
-            Self::Getxattr => ("getxattr", &[MovesChunks]),
+            Self::Setxattr => ("setxattr", &[NotIdempotent]),
+            Self::Getxattr => ("getxattr", &[TransfersData]),
             Self::Listxattr => ("listxattr", &[]),
-            Self::Removexattr => ("removexattr", &[OnlyOnce]),
+            Self::Removexattr => ("removexattr", &[NotIdempotent]),
             Self::Access => ("access", &[]),
-            Self::Fallocate => ("fallocate", &[MovesChunks]),
-            Self::Lseek => ("lseek", &[MovesChunks]),
-            Self::CopyFileRange => ("copy_file_range", &[MovesChunks]),
+            Self::Fallocate => ("fallocate", &[TransfersData]),
+            Self::Lseek => ("lseek", &[TransfersData]),
+            Self::CopyFileRange => ("copy_file_range", &[TransfersData]),
         }
     }
 
@@ -124,17 +124,17 @@ impl Operation {
     }
 
     /// Whether the operation can safely be executed twice.
-    pub(super) fn can_be_repeated(self) -> bool {
-        !self.has(Property::OnlyOnce)
+    pub(super) fn is_idempotent(self) -> bool {
+        !self.has(Property::NotIdempotent)
     }
 
     /// Whether the operation may transfer chunks, which takes longer than one RPC.
-    pub(super) fn moves_chunks(self) -> bool {
-        self.has(Property::MovesChunks)
+    pub(super) fn transfers_data(self) -> bool {
+        self.has(Property::TransfersData)
     }
 
     /// Whether the operation continues in the background after cancellation.
-    pub(super) fn outlives_answer(self) -> bool {
+    pub(super) fn survives_cancellation(self) -> bool {
         !self.has(Property::OwnsReply)
     }
 }

@@ -25,42 +25,42 @@ pub(crate) const FORMAT: u32 = 3;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Facts {
+pub(crate) struct MountInfo {
     /// [`FORMAT`] of the binary that created the mount.
     pub(crate) format: u32,
     /// The kernel's FUSE_INIT request and the reply to it.
     pub(crate) init: Vec<u8>,
-    pub(crate) answer: Vec<u8>,
+    pub(crate) init_reply: Vec<u8>,
     /// The root inode of the mount.
     pub(crate) root: u64,
     /// Device number of the mount.
     pub(crate) device: u64,
     /// Number of servers that have been started for the mount.
-    pub(crate) lives: u64,
+    pub(crate) generation: u64,
     /// Whether the last server shut down cleanly, with no request in progress and no uncommitted
     /// data.
-    pub(crate) is_orderly: bool,
+    pub(crate) clean_shutdown: bool,
     /// Why the last upgrade was rolled back, if it was.
     #[serde(default)]
-    pub(crate) refusal: Option<String>,
+    pub(crate) upgrade_error: Option<String>,
 }
 
 /// The state that a new server needs to take over a mount.
 #[derive(Debug)]
-pub(crate) struct Handover {
-    pub(crate) facts: Facts,
+pub(crate) struct TakeoverState {
+    pub(crate) info: MountInfo,
     /// Descriptors of `/dev/fuse`, one for each thread that reads requests.
     pub(crate) devices: Vec<OwnedFd>,
-    pub(crate) ledger: OwnedFd,
+    pub(crate) checkpoint: OwnedFd,
 }
 
-impl Handover {
-    pub(crate) fn from_parts(facts: Facts, mut descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+impl TakeoverState {
+    pub(crate) fn from_parts(info: MountInfo, mut descriptors: Vec<OwnedFd>) -> io::Result<Self> {
         match (descriptors.pop(), descriptors.is_empty()) {
-            (Some(ledger), false) => Ok(Self {
-                facts,
+            (Some(checkpoint), false) => Ok(Self {
+                info,
                 devices: descriptors,
-                ledger,
+                checkpoint,
             }),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -72,7 +72,7 @@ impl Handover {
     pub(crate) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.devices
             .iter()
-            .chain([&self.ledger])
+            .chain([&self.checkpoint])
             .map(|descriptor| descriptor.as_fd())
             .collect()
     }
@@ -80,18 +80,18 @@ impl Handover {
 
 /// The supervisor's command to a new server.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum SupervisorCommand {
     /// Create a new mount and serve it.
     Mount,
     /// Serve an existing mount, whose descriptors accompany the message.
-    TakeOver(Facts),
+    TakeOver(MountInfo),
 }
 
 /// Events that the server reports to the supervisor.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Word {
+pub(crate) enum ServerEvent {
     /// The mount was created. Carries what another server needs to take it over.
-    Mounted(Facts),
+    Mounted(MountInfo),
     /// The server is about to read requests of a mount that it has taken over.
     Serving,
     /// The mount is serving requests.
@@ -99,19 +99,19 @@ pub(crate) enum Word {
     /// The server failed with this error.
     Failed(String),
     /// The mount was unmounted.
-    Ended,
+    Unmounted,
     /// The server shut down cleanly for an upgrade to the binary at this path.
-    Next(std::path::PathBuf),
+    Upgrade(std::path::PathBuf),
 }
 
 /// One end of the channel.
 #[derive(Debug)]
-pub(crate) struct Channel(OwnedFd);
+pub(crate) struct SupervisorChannel(OwnedFd);
 
-impl Channel {
+impl SupervisorChannel {
     /// Creates both ends.
     pub(crate) fn pair() -> io::Result<(Self, Self)> {
-        let (ours, theirs) = packets()?;
+        let (ours, theirs) = seqpacket_pair()?;
         Ok((Self(ours), Self(theirs)))
     }
 
@@ -125,7 +125,7 @@ impl Channel {
     }
 
     /// Shuts down the receiving side. Messages already sent can still be received.
-    pub(crate) fn hang_up(&self) -> io::Result<()> {
+    pub(crate) fn shutdown_read(&self) -> io::Result<()> {
         Ok(rustix::net::shutdown(&self.0, rustix::net::Shutdown::Read)?)
     }
 
@@ -195,7 +195,7 @@ impl Channel {
 }
 
 /// Creates a pair of sockets that preserve message boundaries.
-pub(super) fn packets() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn seqpacket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(
         AddressFamily::UNIX,
         SocketType::SEQPACKET,
@@ -213,81 +213,81 @@ mod tests {
 
     use super::*;
 
-    fn facts() -> Facts {
+    fn info() -> MountInfo {
         let init = vec![1, 2, 3];
-        let answer = vec![255; 80];
-        Facts {
+        let init_reply = vec![255; 80];
+        MountInfo {
             format: FORMAT,
             init,
-            answer,
+            init_reply,
             root: 1,
             device: 77,
-            lives: 3,
-            is_orderly: false,
-            refusal: None,
+            generation: 3,
+            clean_shutdown: false,
+            upgrade_error: None,
         }
     }
 
     #[test]
     fn messages_arrive_with_their_descriptors() {
-        let (ours, theirs) = Channel::pair().expect("sockets");
+        let (ours, theirs) = SupervisorChannel::pair().expect("sockets");
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(b"kept").expect("room");
-        ours.send(&Order::TakeOver(facts()), &[file.as_fd(), file.as_fd()])
+        ours.send(&SupervisorCommand::TakeOver(info()), &[file.as_fd(), file.as_fd()])
             .expect("sent");
-        ours.send(&Order::Mount, &[]).expect("sent");
-        let (order, descriptors) = theirs
-            .receive::<Order>()
+        ours.send(&SupervisorCommand::Mount, &[]).expect("sent");
+        let (command, descriptors) = theirs
+            .receive::<SupervisorCommand>()
             .expect("received")
             .expect("a message");
-        let Order::TakeOver(received) = order else {
-            panic!("{order:?}")
+        let SupervisorCommand::TakeOver(received) = command else {
+            panic!("{command:?}")
         };
-        let handover = Handover::from_parts(received, descriptors).expect("whole");
-        assert_eq!((handover.facts, handover.devices.len()), (facts(), 1));
-        let mut copy = File::from(handover.ledger);
+        let takeover = TakeoverState::from_parts(received, descriptors).expect("whole");
+        assert_eq!((takeover.info, takeover.devices.len()), (info(), 1));
+        let mut copy = File::from(takeover.checkpoint);
         let mut text = String::new();
         copy.rewind().expect("a file");
         copy.read_to_string(&mut text).expect("a file");
         assert_eq!(text, "kept");
-        let (order, descriptors) = theirs
-            .receive::<Order>()
+        let (command, descriptors) = theirs
+            .receive::<SupervisorCommand>()
             .expect("received")
             .expect("a message");
-        assert!(matches!(order, Order::Mount) && descriptors.is_empty());
-        theirs.send(&Word::Ready, &[]).expect("sent");
-        ours.hang_up().expect("a socket");
+        assert!(matches!(command, SupervisorCommand::Mount) && descriptors.is_empty());
+        theirs.send(&ServerEvent::Ready, &[]).expect("sent");
+        ours.shutdown_read().expect("a socket");
         assert!(
             matches!(
-                ours.receive::<Word>().expect("received"),
-                Some((Word::Ready, _))
+                ours.receive::<ServerEvent>().expect("received"),
+                Some((ServerEvent::Ready, _))
             ),
             "earlier messages are delivered"
         );
-        assert!(ours.receive::<Word>().expect("end of stream").is_none());
+        assert!(ours.receive::<ServerEvent>().expect("end of stream").is_none());
         drop(ours);
-        assert!(theirs.receive::<Order>().expect("end of stream").is_none());
-        assert!(theirs.send(&Word::Ready, &[]).is_err(), "the peer is closed");
+        assert!(theirs.receive::<SupervisorCommand>().expect("end of stream").is_none());
+        assert!(theirs.send(&ServerEvent::Ready, &[]).is_err(), "the peer is closed");
     }
 
     #[test]
-    fn the_last_words_of_a_process_that_has_read_nothing_arrive() {
-        let (ours, theirs) = Channel::pair().expect("sockets");
-        ours.send(&Order::Mount, &[]).expect("sent");
-        theirs.send(&Word::Failed("bad".into()), &[]).expect("sent");
+    fn last_message_survives_connection_reset() {
+        let (ours, theirs) = SupervisorChannel::pair().expect("sockets");
+        ours.send(&SupervisorCommand::Mount, &[]).expect("sent");
+        theirs.send(&ServerEvent::Failed("bad".into()), &[]).expect("sent");
         drop(theirs);
-        let told = ours.receive::<Word>().expect("received");
+        let received = ours.receive::<ServerEvent>().expect("received");
         assert!(
-            matches!(&told, Some((Word::Failed(why), _)) if why == "bad"),
-            "{told:?}"
+            matches!(&received, Some((ServerEvent::Failed(why), _)) if why == "bad"),
+            "{received:?}"
         );
-        assert!(ours.receive::<Word>().expect("end of stream").is_none());
+        assert!(ours.receive::<ServerEvent>().expect("end of stream").is_none());
     }
 
     #[test]
-    fn a_handover_without_its_descriptors_is_refused() {
-        let (one, _other) = packets().expect("sockets");
-        assert!(Handover::from_parts(facts(), vec![]).is_err());
-        assert!(Handover::from_parts(facts(), vec![one]).is_err());
+    fn takeover_without_descriptors_is_rejected() {
+        let (one, _other) = seqpacket_pair().expect("sockets");
+        assert!(TakeoverState::from_parts(info(), vec![]).is_err());
+        assert!(TakeoverState::from_parts(info(), vec![one]).is_err());
     }
 }

@@ -25,7 +25,7 @@ const MS_NOSYMFOLLOW: libc::c_ulong = 256;
 
 /// Parameters of mount(2).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Request {
+pub(crate) struct MountRequest {
     /// Absolute path of the directory.
     pub(crate) mountpoint: PathBuf,
     /// The source shown in the mount table.
@@ -54,7 +54,7 @@ pub(super) fn open() -> io::Result<File> {
 ///
 /// # Errors
 /// Mounting fails; the message suggests a remedy.
-pub(crate) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
+pub(crate) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
     match open() {
         Ok(device) => match mount(request, &device) {
             Ok(()) => Ok(device.into()),
@@ -79,7 +79,7 @@ pub(crate) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
     }
 }
 
-fn mount(request: &Request, device: &File) -> io::Result<()> {
+fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
     let text =
         |bytes: &[u8]| CString::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL));
     // SAFETY: both calls only return a number and never fail.
@@ -119,7 +119,7 @@ fn mount(request: &Request, device: &File) -> io::Result<()> {
 ///
 /// # Errors
 /// mount(2) fails.
-pub(crate) fn change_flags(request: &Request) -> anyhow::Result<()> {
+pub(crate) fn change_flags(request: &MountRequest) -> anyhow::Result<()> {
     let target =
         CString::new(request.mountpoint.as_os_str().as_bytes()).context("the mount point contains a NUL byte")?;
     let flags = flags(request) | libc::MS_REMOUNT;
@@ -144,7 +144,7 @@ pub(crate) fn change_flags(request: &Request) -> anyhow::Result<()> {
     )))
 }
 
-fn flags(request: &Request) -> libc::c_ulong {
+fn flags(request: &MountRequest) -> libc::c_ulong {
     [
         (request.read_only, libc::MS_RDONLY),
         (request.flags.no_dev, libc::MS_NODEV),
@@ -206,7 +206,7 @@ fn unmount(mountpoint: &Path, flags: libc::c_int) -> io::Result<()> {
 }
 
 /// Formats the mount options for fusermount3.
-pub(super) fn option_text(request: &Request) -> anyhow::Result<String> {
+pub(super) fn option_text(request: &MountRequest) -> anyhow::Result<String> {
     if request.source.contains(['\\', '\n', '"']) {
         bail!("the cluster address contains characters that are not allowed in the mount table");
     }
@@ -238,8 +238,8 @@ pub(super) fn option_text(request: &Request) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    fn request() -> Request {
-        Request {
+    fn request() -> MountRequest {
+        MountRequest {
             mountpoint: "/m".into(),
             source: "a:1,b:2".into(),
             read_only: true,
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn flags_for_mount() {
         assert_eq!(flags(&request()), libc::MS_RDONLY);
-        let flags = flags(&Request {
+        let flags = flags(&MountRequest {
             flags: MountFlags::default(),
             read_only: false,
             ..request()

@@ -17,11 +17,11 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 
-use super::device::{Request, option_text};
+use super::device::{MountRequest, option_text};
 
 const PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];
 
-fn missing() -> anyhow::Error {
+fn not_installed() -> anyhow::Error {
     anyhow!(
         "fusermount3 is not installed, and only root can mount without it; install the package fuse3"
     )
@@ -31,7 +31,7 @@ fn missing() -> anyhow::Error {
 ///
 /// # Errors
 /// fusermount3 is not installed or fails; the message contains its output.
-pub(super) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
+pub(super) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
     let options = option_text(request)?;
     for program in PROGRAMS {
         let (ours, theirs) = UnixStream::pair().context("cannot create a socket for fusermount3")?;
@@ -60,34 +60,34 @@ pub(super) fn attach(request: &Request) -> anyhow::Result<OwnedFd> {
             .with_context(|| format!("cannot wait for {program}"))?;
         return match device {
             Ok(Some(device)) => Ok(device),
-            Ok(None) => Err(refused(program, &String::from_utf8_lossy(&output.stderr))),
+            Ok(None) => Err(helper_error(program, &String::from_utf8_lossy(&output.stderr))),
             Err(error) => Err(error).with_context(|| format!("cannot receive the device descriptor from {program}")),
         };
     }
-    Err(missing())
+    Err(not_installed())
 }
 
-fn refused(program: &str, words: &str) -> anyhow::Error {
-    let words = words.trim();
-    if words.contains("user_allow_other") {
+fn helper_error(program: &str, stderr: &str) -> anyhow::Error {
+    let stderr = stderr.trim();
+    if stderr.contains("user_allow_other") {
         return anyhow!(
-            "{words}: add the line user_allow_other to /etc/fuse.conf, or remove allow_other"
+            "{stderr}: add the line user_allow_other to /etc/fuse.conf, or remove allow_other"
         );
     }
-    if words.contains("Operation not permitted") {
+    if stderr.contains("Operation not permitted") {
         return anyhow!(
-            "{words}: {program} must be set-user-id root (chmod u+s), or mount as root"
+            "{stderr}: {program} must be set-user-id root (chmod u+s), or mount as root"
         );
     }
-    if words.contains("/dev/fuse") {
-        return anyhow!("{words}: let users open it (chmod 666 /dev/fuse), or mount as root");
+    if stderr.contains("/dev/fuse") {
+        return anyhow!("{stderr}: let users open it (chmod 666 /dev/fuse), or mount as root");
     }
     anyhow!(
         "{}",
-        if words.is_empty() {
+        if stderr.is_empty() {
             format!("{program} failed without an error message")
         } else {
-            words.to_owned()
+            stderr.to_owned()
         }
     )
 }
@@ -110,7 +110,7 @@ pub(super) fn detach(mountpoint: &Path) -> anyhow::Result<()> {
                 Ok(output) if flags.len() == 2 => {
                     bail!(
                         "{}",
-                        refused(program, &String::from_utf8_lossy(&output.stderr))
+                        helper_error(program, &String::from_utf8_lossy(&output.stderr))
                     )
                 }
                 Ok(_) => {}
@@ -119,7 +119,7 @@ pub(super) fn detach(mountpoint: &Path) -> anyhow::Result<()> {
             }
         }
     }
-    Err(missing())
+    Err(not_installed())
 }
 
 fn keep_across_exec(descriptor: RawFd) -> io::Result<()> {

@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context as _, bail};
 use fuser::{Config, Session, SessionACL};
 
-use super::channel::packets;
-use crate::fuse::Adapter;
+use super::channel::seqpacket_pair;
+use crate::fuse::FuseAdapter;
 
 /// `FUSE_MIN_READ_BUFFER` of include/uapi/linux/fuse.h.
 const READ_MIN: usize = 8192;
@@ -66,26 +66,26 @@ pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
 
 /// Clones the device descriptor, with a separate queue of requests in progress. Falls back to
 /// dup(2) if the device cannot be opened.
-pub(super) fn another(device: &OwnedFd) -> io::Result<OwnedFd> {
-    let Ok(another) = super::device::open() else {
+pub(super) fn clone_device(device: &OwnedFd) -> io::Result<OwnedFd> {
+    let Ok(clone_device) = super::device::open() else {
         return device.try_clone();
     };
     let mut number = u32::try_from(device.as_raw_fd()).expect("descriptors are not negative");
     // SAFETY: the pointer is to a local that lives across the call.
-    match unsafe { libc::ioctl(another.as_raw_fd(), DEV_IOC_CLONE, &raw mut number) } {
-        0 => Ok(another.into()),
+    match unsafe { libc::ioctl(clone_device.as_raw_fd(), DEV_IOC_CLONE, &raw mut number) } {
+        0 => Ok(clone_device.into()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
 /// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns fuser's
 /// reply.
-pub(super) fn begin(
-    adapter: Adapter,
+pub(super) fn start(
+    adapter: FuseAdapter,
     device: OwnedFd,
     init: &[u8],
-) -> anyhow::Result<(Session<Adapter>, Vec<u8>)> {
-    let (kernel, ours) = packets().context("cannot create a socket pair")?;
+) -> anyhow::Result<(Session<FuseAdapter>, Vec<u8>)> {
+    let (kernel, ours) = seqpacket_pair().context("cannot create a socket pair")?;
     let mut kernel = File::from(kernel);
     kernel
         .write_all(init)
@@ -94,29 +94,29 @@ pub(super) fn begin(
     // The kernel enforces access to the mount.
     let session = Session::from_fd(adapter, ours, SessionACL::All, Config::default());
     let session = session.context("the FUSE handshake failed")?;
-    let mut answer = vec![0; READ_MIN];
+    let mut send_init_reply = vec![0; READ_MIN];
     let length = kernel
-        .read(&mut answer)
+        .read(&mut send_init_reply)
         .context("cannot read the reply to FUSE_INIT")?;
-    answer.truncate(length);
+    send_init_reply.truncate(length);
     // SAFETY: `number` is the session's own descriptor, and the session keeps it. Only the file behind the number is
     // replaced, and nobody reads from it yet.
     if unsafe { libc::dup3(device.as_raw_fd(), number, libc::O_CLOEXEC) } == -1 {
         return Err(io::Error::last_os_error()).context("cannot attach the FUSE device to the session");
     }
-    Ok((session, answer))
+    Ok((session, send_init_reply))
 }
 
 /// Sends the FUSE_INIT reply to the kernel.
-pub(super) fn answer(device: &OwnedFd, answer: &[u8]) -> anyhow::Result<()> {
+pub(super) fn send_init_reply(device: &OwnedFd, send_init_reply: &[u8]) -> anyhow::Result<()> {
     let mut device = File::from(device.try_clone().context("cannot write to the device")?);
     device
-        .write_all(answer)
+        .write_all(send_init_reply)
         .context("the FUSE handshake failed")
 }
 
 /// Checks that this server negotiates the same FUSE features as the one that created the mount.
-pub(super) fn check_answer(first: &[u8], ours: &[u8]) -> anyhow::Result<()> {
+pub(super) fn check_init_reply(first: &[u8], ours: &[u8]) -> anyhow::Result<()> {
     if first != ours {
         bail!(
             "this version of mount.dfs negotiates different FUSE features than the one that \
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_that_cannot_resend_are_known() {
+    fn resend_support_is_detected() {
         let mut init = vec![0; 104];
         assert!(!can_resend(&init));
         init[INIT_OFFSET + 16..INIT_OFFSET + 20].copy_from_slice(&HAS_RESEND.to_ne_bytes());
@@ -154,10 +154,10 @@ mod tests {
     }
 
     #[test]
-    fn another_way_of_speaking_is_refused() {
-        assert!(check_answer(&[1, 2], &[1, 2]).is_ok());
+    fn different_init_reply_is_rejected() {
+        assert!(check_init_reply(&[1, 2], &[1, 2]).is_ok());
         assert!(
-            check_answer(&[1, 2], &[1, 3])
+            check_init_reply(&[1, 2], &[1, 3])
                 .is_err_and(|error| error.to_string().contains("mount again"))
         );
     }

@@ -42,28 +42,28 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 
 use super::{
-    Stop,
-    channel::{Channel, Handover, Order, Word},
+    ShutdownSignals,
+    channel::{SupervisorChannel, TakeoverState, SupervisorCommand, ServerEvent},
     detach, sessions,
 };
 use crate::{
     config::Args,
-    daemon::{self, Report},
+    daemon::{self, StartupReport},
 };
 
 /// Number of consecutive servers that may exit before becoming ready.
-const TRIES_MAX: u32 = 10;
+const ATTEMPTS_MAX: u32 = 10;
 /// A server that exits sooner may have been crashed by a request, which the kernel resends to the
 /// next server.
-const STEADY_AFTER: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Number of consecutive early exits that are restarted without delay.
-const HASTY_MAX: u32 = 2;
+const IMMEDIATE_RESTARTS_MAX: u32 = 2;
 /// Initial restart backoff; doubles after each further early exit.
-const RESTART_PAUSE: Duration = Duration::from_millis(100);
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RESTART_BACKOFF: Duration = Duration::from_millis(100);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum characters of an upgrade error passed to the next server, so that it fits into one
 /// message.
-const REFUSAL_MAX: usize = 1000;
+const UPGRADE_ERROR_MAX: usize = 1000;
 /// Interval between checks whether the server has died. A thread of a killed server may be stuck in
 /// a dentry invalidation until a request in that directory is answered, which only the next server
 /// can do. wait(2) and end of file on the channel both require the last thread to exit, so the
@@ -71,29 +71,29 @@ const REFUSAL_MAX: usize = 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a server exited.
-struct End {
+struct ServerExit {
     status: Option<ExitStatus>,
     /// Whether the server reported an unmount.
-    is_over: bool,
+    is_unmounted: bool,
     /// Whether the server became ready.
     was_ready: bool,
 }
 
 /// The binary and configuration that last served the mount. They are held open, so replacing the
 /// files has no effect.
-struct Proven {
+struct LastGoodBinary {
     /// `None` for the supervisor's own binary.
-    program: Option<File>,
+    binary: Option<File>,
     /// An in-memory copy, inherited by the server. `None` without a configuration file.
     config: Option<OwnedFd>,
 }
 
-impl Proven {
+impl LastGoodBinary {
     /// Path of the binary, valid in a child process.
-    fn program(&self) -> PathBuf {
-        self.program
+    fn binary(&self) -> PathBuf {
+        self.binary
             .as_ref()
-            .map_or_else(|| PathBuf::from(daemon::OWN_PROGRAM), inherited)
+            .map_or_else(|| PathBuf::from(daemon::OWN_BINARY), inherited)
     }
 }
 
@@ -103,7 +103,7 @@ fn inherited(file: &impl AsRawFd) -> PathBuf {
 }
 
 /// Opens the binary of process `pid`. Requires no read permission.
-fn program_of(pid: u32) -> io::Result<File> {
+fn binary_of(pid: u32) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_PATH)
@@ -128,22 +128,22 @@ struct Supervisor {
     arguments: Vec<OsString>,
     /// The configuration file, if there is one.
     config: Option<PathBuf>,
-    proven: Proven,
+    last_good: LastGoodBinary,
     /// The binary to upgrade to, while an upgrade is in progress.
-    next: Option<PathBuf>,
+    upgrade_binary: Option<PathBuf>,
     /// The error of the last server that failed to become ready.
-    refusal: Option<String>,
-    handover: Option<Handover>,
-    report: Option<Report>,
+    last_error: Option<String>,
+    takeover: Option<TakeoverState>,
+    report: Option<StartupReport>,
     in_foreground: bool,
-    is_told_to_stop: bool,
+    is_stopping: bool,
 }
 
 /// Runs until the mount ends. In the background, `report` notifies the launcher.
 ///
 /// # Errors
 /// The mount could not be created (also sent through `report`), or its server crashed repeatedly.
-pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> anyhow::Result<()> {
+pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<StartupReport>) -> anyhow::Result<()> {
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"dfs-supervisor".as_ptr()) };
     let arguments =
@@ -156,17 +156,17 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
         mountpoint: mountpoint.to_owned(),
         arguments,
         // The supervisor's own binary has just parsed this file successfully.
-        proven: Proven {
-            program: None,
+        last_good: LastGoodBinary {
+            binary: None,
             config: args.config.as_deref().and_then(copy),
         },
         config: args.config.clone(),
-        next: None,
-        refusal: None,
-        handover: None,
+        upgrade_binary: None,
+        last_error: None,
+        takeover: None,
         report,
         in_foreground: args.foreground,
-        is_told_to_stop: false,
+        is_stopping: false,
     };
     let outcome = runtime.block_on(supervisor.supervise());
     if let (Err(error), Some(report)) = (&outcome, supervisor.report.take()) {
@@ -178,7 +178,7 @@ pub(crate) fn run(args: &Args, mountpoint: &Path, report: Option<Report>) -> any
     outcome
 }
 
-fn words(status: Option<ExitStatus>) -> String {
+fn describe_exit(status: Option<ExitStatus>) -> String {
     status.map_or_else(
         || "killed while blocked in the kernel".to_owned(),
         |status| status.to_string(),
@@ -186,7 +186,7 @@ fn words(status: Option<ExitStatus>) -> String {
 }
 
 /// Whether a child process has exited, apart from threads that are stuck in the kernel.
-fn has_ended(pid: u32) -> bool {
+fn has_exited(pid: u32) -> bool {
     // A child exists until it is reaped. State `Z` means that its main thread has exited.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
@@ -195,69 +195,69 @@ fn has_ended(pid: u32) -> bool {
 
 impl Supervisor {
     async fn supervise(&mut self) -> anyhow::Result<()> {
-        let mut stop = Stop::new()?;
-        let mut tries = 0;
-        let mut hasty = 0;
+        let mut stop = ShutdownSignals::new()?;
+        let mut attempts = 0;
+        let mut early_exits = 0;
         loop {
             let begun = Instant::now();
-            let end = self.serve_once(&mut stop).await?;
-            if end.is_over {
+            let exit = self.serve_once(&mut stop).await?;
+            if exit.is_unmounted {
                 return Ok(());
             }
-            let Some(handover) = &self.handover else {
-                match end.was_ready {
+            let Some(takeover) = &self.takeover else {
+                match exit.was_ready {
                     true => bail!(
                         "the FUSE server died ({}), and mount takeover requires Linux 6.9",
-                        words(end.status)
+                        describe_exit(exit.status)
                     ),
                     false => {
                         bail!(
                             "the FUSE server exited before mounting ({}); run with -f to see \
                              its log",
-                            words(end.status)
+                            describe_exit(exit.status)
                         )
                     }
                 }
             };
-            if !sessions::is_connected(&handover.devices[0]) {
+            if !sessions::is_connected(&takeover.devices[0]) {
                 return Ok(());
             }
-            if self.is_told_to_stop {
+            if self.is_stopping {
                 return self.unmount().await;
             }
-            tries = if end.was_ready { 0 } else { tries + 1 };
-            hasty = if begun.elapsed() < STEADY_AFTER {
-                hasty + 1
+            attempts = if exit.was_ready { 0 } else { attempts + 1 };
+            early_exits = if begun.elapsed() < STABLE_AFTER {
+                early_exits + 1
             } else {
                 0
             };
-            if !end.was_ready
-                && let Some(program) = self.next.take()
+            if !exit.was_ready
+                && let Some(binary) = self.upgrade_binary.take()
             {
-                self.go_back(&program, end.status);
+                self.roll_back(&binary, exit.status);
             }
-            if tries >= TRIES_MAX {
-                let last = self.refusal.take().unwrap_or_else(|| words(end.status));
+            if attempts >= ATTEMPTS_MAX {
+                let last = self.last_error.take().unwrap_or_else(|| describe_exit(exit.status));
                 bail!(
-                    "the FUSE server failed to start {TRIES_MAX} times in a row; last error: \
+                    "the FUSE server failed to start {ATTEMPTS_MAX} times in a row; last error: \
                      {last}"
                 );
             }
             if !self
-                .handover
+                .takeover
                 .as_ref()
-                .is_some_and(|handover| handover.facts.is_orderly)
+                .is_some_and(|takeover| takeover.info.clean_shutdown)
             {
                 tracing::error!(
-                    status = words(end.status),
+                    status = describe_exit(exit.status),
                     "the FUSE server died; restarting it"
                 );
             }
-            if hasty > HASTY_MAX {
+            if early_exits > IMMEDIATE_RESTARTS_MAX {
                 let pause =
-                    RESTART_PAUSE.saturating_mul(2_u32.saturating_pow(hasty - HASTY_MAX - 1));
+                    RESTART_BACKOFF.saturating_mul(2_u32.saturating_pow(early_exits - IMMEDIATE_RESTARTS_MAX - 1));
                 tokio::select! {
-                    () = sleep(pause.min(RESTART_PAUSE_MAX)) => {}
+                    () = sleep(pause.min(RESTART_BACKOFF_MAX)) => {}
                     _ = stop.recv() => return self.unmount().await,
                 }
             }
@@ -266,42 +266,42 @@ impl Supervisor {
 
     /// Unmounts while no server is running.
     async fn unmount(&mut self) -> anyhow::Result<()> {
-        let Some(handover) = self.handover.take() else {
+        let Some(takeover) = self.takeover.take() else {
             return Ok(());
         };
-        let device = handover.facts.device;
+        let device = takeover.info.device;
         // Closing the descriptors aborts all requests. Otherwise unmounting could block on a reply.
-        drop(handover);
+        drop(takeover);
         detach(&self.mountpoint, Some(device), false).await
     }
 
     /// Rolls back a failed upgrade to `program`, and passes the reason to the next server for its
     /// status report.
-    fn go_back(&mut self, program: &Path, status: Option<ExitStatus>) {
-        let program = program.display().to_string();
+    fn roll_back(&mut self, binary: &Path, status: Option<ExitStatus>) {
+        let binary = binary.display().to_string();
         let why = self
-            .refusal
+            .last_error
             .take()
-            .unwrap_or_else(|| format!("exited ({}) without an error message", words(status)));
-        let why: String = why.chars().take(REFUSAL_MAX).collect();
+            .unwrap_or_else(|| format!("exited ({}) without an error message", describe_exit(status)));
+        let why: String = why.chars().take(UPGRADE_ERROR_MAX).collect();
         tracing::error!(
-            program,
+            binary,
             "upgrade failed; rolling back to the previous binary: {why}"
         );
-        if let Some(handover) = &mut self.handover {
-            handover.facts.refusal = Some(format!("{program} cannot take over: {why}"));
+        if let Some(takeover) = &mut self.takeover {
+            takeover.info.upgrade_error = Some(format!("{binary} cannot take over: {why}"));
         }
     }
 
     /// After an upgrade, records the binary of the server `pid` as the last good one.
-    fn rely_on(&mut self, pid: u32) {
-        if self.next.take().is_none() {
+    fn promote_binary(&mut self, pid: u32) {
+        if self.upgrade_binary.take().is_none() {
             return;
         }
-        match program_of(pid) {
-            Ok(program) => {
-                self.proven = Proven {
-                    program: Some(program),
+        match binary_of(pid) {
+            Ok(binary) => {
+                self.last_good = LastGoodBinary {
+                    binary: Some(binary),
                     config: self.config.as_deref().and_then(copy),
                 };
             }
@@ -311,19 +311,19 @@ impl Supervisor {
         }
     }
 
-    fn start(&self) -> anyhow::Result<(Child, Channel)> {
-        let (ours, theirs) = Channel::pair().context("cannot create a socket pair")?;
-        let copied = self.proven.config.as_ref().map(inherited);
-        let (program, config) = match &self.next {
+    fn start(&self) -> anyhow::Result<(Child, SupervisorChannel)> {
+        let (ours, theirs) = SupervisorChannel::pair().context("cannot create a socket pair")?;
+        let copied = self.last_good.config.as_ref().map(inherited);
+        let (binary, config) = match &self.upgrade_binary {
             // The new binary reads the real file, so that errors name its path.
-            Some(program) => (program.clone(), self.config.as_deref()),
+            Some(binary) => (binary.clone(), self.config.as_deref()),
             None => (
-                self.proven.program(),
+                self.last_good.binary(),
                 copied.as_deref().or(self.config.as_deref()),
             ),
         };
-        let mut command = daemon::server(&program, config, &self.mountpoint, &self.arguments);
-        if self.handover.is_some() {
+        let mut command = daemon::server(&binary, config, &self.mountpoint, &self.arguments);
+        if self.takeover.is_some() {
             // Failpoints apply only to the first server. The next one receives the same requests
             // and would crash too.
             command.env_remove(failpoint::VARIABLE);
@@ -336,73 +336,73 @@ impl Supervisor {
             .stdin(theirs.into_descriptor())
             .spawn()
             .context("cannot start the FUSE server")?;
-        match &self.handover {
-            None => ours.send(&Order::Mount, &[]),
-            Some(handover) => ours.send(
-                &Order::TakeOver(handover.facts.clone()),
-                &handover.descriptors(),
+        match &self.takeover {
+            None => ours.send(&SupervisorCommand::Mount, &[]),
+            Some(takeover) => ours.send(
+                &SupervisorCommand::TakeOver(takeover.info.clone()),
+                &takeover.descriptors(),
             ),
         }
         .context("cannot send the command to the FUSE server")?;
         Ok((child, ours))
     }
 
-    async fn serve_once(&mut self, stop: &mut Stop) -> anyhow::Result<End> {
+    async fn serve_once(&mut self, stop: &mut ShutdownSignals) -> anyhow::Result<ServerExit> {
         let (mut child, channel) = match self.start() {
             Ok(started) => started,
             // Another binary, or a later attempt, may succeed.
-            Err(error) if self.handover.is_some() => {
+            Err(error) if self.takeover.is_some() => {
                 tracing::error!("restart failed: {error:#}");
-                self.refusal = Some(format!("{error:#}"));
-                return Ok(End {
+                self.last_error = Some(format!("{error:#}"));
+                return Ok(ServerExit {
                     status: None,
-                    is_over: false,
+                    is_unmounted: false,
                     was_ready: false,
                 });
             }
             Err(error) => return Err(error),
         };
-        if let Some(handover) = &mut self.handover {
-            handover.facts.lives += 1;
+        if let Some(takeover) = &mut self.takeover {
+            takeover.info.generation += 1;
         }
         let pid = child.id();
-        let (tell, mut words) = mpsc::unbounded_channel();
+        let (sender, mut events) = mpsc::unbounded_channel();
         let channel = Arc::new(channel);
         let listening = Arc::clone(&channel);
         spawn_blocking(move || {
             // Ends when the server exits.
-            while let Ok(Some(word)) = listening.receive::<Word>() {
-                if tell.send(word).is_err() {
+            while let Ok(Some(event)) = listening.receive::<ServerEvent>() {
+                if sender.send(event).is_err() {
                     return;
                 }
             }
         });
-        let mut end = End {
+        let mut exit = ServerExit {
             status: None,
-            is_over: false,
+            is_unmounted: false,
             was_ready: false,
         };
         let mut is_stuck = false;
         loop {
-            let word = tokio::select! {
-                word = words.recv() => word,
+            let event = tokio::select! {
+                event = events.recv() => event,
                 _ = stop.recv() => { self.stop(pid); continue }
                 () = sleep(POLL_INTERVAL), if !is_stuck => {
-                    is_stuck = has_ended(pid);
+                    is_stuck = has_exited(pid);
                     if is_stuck {
-                        channel.hang_up().context("cannot shut down the channel to the dead FUSE server")?;
+                        channel.shutdown_read().context("cannot shut down the channel to the dead FUSE server")?;
                     }
                     continue;
                 }
             };
-            let Some((word, descriptors)) = word else {
+            let Some((event, descriptors)) = event else {
                 break;
             };
-            self.hear(word, descriptors, pid, &mut end)?;
+            self.handle_event(event, descriptors, pid, &mut exit)?;
         }
         let ended = spawn_blocking(move || child.wait());
         if !is_stuck {
-            end.status = Some(
+            exit.status = Some(
                 ended
                     .await?
                     .context("cannot wait for the FUSE server")?,
@@ -410,49 +410,49 @@ impl Supervisor {
         }
         // Otherwise some threads are still stuck in the kernel, and the task reaps the server in
         // the background.
-        Ok(end)
+        Ok(exit)
     }
 
     /// Handles an event from the server `pid`.
-    fn hear(
+    fn handle_event(
         &mut self,
-        word: Word,
+        event: ServerEvent,
         descriptors: Vec<OwnedFd>,
         pid: u32,
-        end: &mut End,
+        exit: &mut ServerExit,
     ) -> anyhow::Result<()> {
-        match word {
-            Word::Mounted(facts) => {
-                self.handover =
-                    Some(Handover::from_parts(facts, descriptors).context("invalid message from the FUSE server")?);
+        match event {
+            ServerEvent::Mounted(info) => {
+                self.takeover =
+                    Some(TakeoverState::from_parts(info, descriptors).context("invalid message from the FUSE server")?);
             }
             // From now on the server may execute a request and die before replying.
-            Word::Serving => {
-                if let Some(handover) = &mut self.handover {
-                    handover.facts.is_orderly = false;
+            ServerEvent::Serving => {
+                if let Some(takeover) = &mut self.takeover {
+                    takeover.info.clean_shutdown = false;
                 }
             }
-            Word::Ready => {
-                end.was_ready = true;
-                self.refusal = None;
-                self.rely_on(pid);
+            ServerEvent::Ready => {
+                exit.was_ready = true;
+                self.last_error = None;
+                self.promote_binary(pid);
                 if let Some(report) = self.report.take() {
                     report.ready().context("cannot detach from the terminal")?;
                 }
             }
             // The mount was never created. In the foreground the server has printed the error
             // itself.
-            Word::Failed(text) if self.handover.is_none() => bail!(text),
-            Word::Failed(text) => {
+            ServerEvent::Failed(text) if self.takeover.is_none() => bail!(text),
+            ServerEvent::Failed(text) => {
                 tracing::error!("the FUSE server failed: {text}");
-                self.refusal = Some(text);
+                self.last_error = Some(text);
             }
-            Word::Ended => end.is_over = true,
-            Word::Next(program) => {
-                self.next = Some(program);
-                if let Some(handover) = &mut self.handover {
-                    handover.facts.is_orderly = true;
-                    handover.facts.refusal = None;
+            ServerEvent::Unmounted => exit.is_unmounted = true,
+            ServerEvent::Upgrade(binary) => {
+                self.upgrade_binary = Some(binary);
+                if let Some(takeover) = &mut self.takeover {
+                    takeover.info.clean_shutdown = true;
+                    takeover.info.upgrade_error = None;
                 }
             }
         }
@@ -460,7 +460,7 @@ impl Supervisor {
     }
 
     fn stop(&mut self, pid: u32) {
-        self.is_told_to_stop = true;
+        self.is_stopping = true;
         let pid = libc::pid_t::try_from(pid).expect("process ids are small");
         // SAFETY: plain system call without pointers, to a child that has not been reaped.
         if unsafe { libc::kill(pid, libc::SIGTERM) } == -1 {
@@ -474,7 +474,7 @@ mod tests {
     use std::{fs, process::Command};
 
     use super::*;
-    use crate::mount::channel::{FORMAT, Facts};
+    use crate::mount::channel::{FORMAT, MountInfo};
 
     /// A supervisor whose server has died. Its next servers are shells that run `script`, with the
     /// command in `$order` and their sequence number in `$life`. They send events with `say`.
@@ -487,15 +487,15 @@ mod tests {
         let null = || OwnedFd::from(File::open("/dev/null").expect("the file exists"));
         let init = Vec::new();
         let answer = Vec::new();
-        let facts = Facts {
+        let info = MountInfo {
             format: FORMAT,
             init,
-            answer,
+            init_reply: answer,
             root: 1,
             device: 0,
-            lives: 1,
-            is_orderly: false,
-            refusal: None,
+            generation: 1,
+            clean_shutdown: false,
+            upgrade_error: None,
         };
         Supervisor {
             mountpoint: dir.to_owned(),
@@ -504,42 +504,42 @@ mod tests {
                 format!("cd {}; {script}", dir.display()).into(),
             ],
             config: None,
-            proven: Proven {
-                program: Some(File::open("/bin/sh").expect("a shell")),
+            last_good: LastGoodBinary {
+                binary: Some(File::open("/bin/sh").expect("a shell")),
                 config: None,
             },
-            next: None,
-            refusal: None,
-            handover: Some(Handover {
-                facts,
+            upgrade_binary: None,
+            last_error: None,
+            takeover: Some(TakeoverState {
+                info,
                 devices: vec![null()],
-                ledger: null(),
+                checkpoint: null(),
             }),
             report: None,
             in_foreground: false,
-            is_told_to_stop: false,
+            is_stopping: false,
         }
     }
 
     /// The takeover command that each server received.
-    fn orders(dir: &Path) -> Vec<Facts> {
+    fn commands(dir: &Path) -> Vec<MountInfo> {
         let text = fs::read_to_string(dir.join("orders")).expect("a server was started");
-        let orders = text
+        let commands = text
             .lines()
             .map(|line| serde_json::from_str(line).expect("a command"));
-        orders
-            .map(|order| {
-                if let Order::TakeOver(facts) = order {
-                    facts
+        commands
+            .map(|command| {
+                if let SupervisorCommand::TakeOver(info) = command {
+                    info
                 } else {
-                    panic!("{order:?}")
+                    panic!("{command:?}")
                 }
             })
             .collect()
     }
 
     #[tokio::test]
-    async fn what_has_served_continues_although_something_else_was_installed() {
+    async fn restart_uses_last_good_binary() {
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
@@ -552,21 +552,21 @@ mod tests {
             .supervise()
             .await
             .expect("unmounted");
-        let refusals: Vec<_> = orders(dir.path())
+        let upgrade_errors: Vec<_> = commands(dir.path())
             .into_iter()
-            .map(|facts| facts.refusal)
+            .map(|info| info.upgrade_error)
             .collect();
-        assert_eq!(refusals[..3], [None, None, None]);
+        assert_eq!(upgrade_errors[..3], [None, None, None]);
         assert!(
-            refusals[3]
+            upgrade_errors[3]
                 .as_ref()
                 .is_some_and(|why| why.contains("next cannot take over")),
-            "{refusals:?}"
+            "{upgrade_errors:?}"
         );
     }
 
     #[test]
-    fn a_program_that_has_served_can_be_started_after_it_was_removed() {
+    fn last_good_binary_survives_deletion() {
         let dir = tempfile::tempdir().expect("tmp");
         let next = dir.path().join("next");
         let copied = Command::new("cp")
@@ -582,22 +582,22 @@ mod tests {
             .spawn()
             .expect("a shell");
         let mut supervisor = supervisor(dir.path(), "");
-        supervisor.next = Some(next.clone());
-        supervisor.rely_on(serving.id());
+        supervisor.upgrade_binary = Some(next.clone());
+        supervisor.promote_binary(serving.id());
         drop(serving.stdin.take());
         serving.wait().expect("ended");
         fs::remove_file(&next).expect("the file exists");
-        let mut again = Command::new(supervisor.proven.program());
-        let said = again
+        let mut again = Command::new(supervisor.last_good.binary());
+        let output = again
             .args(["-c", "readlink /proc/$$/exe; :"])
             .output()
             .expect("it can still be started");
-        let program = String::from_utf8(said.stdout).expect("text");
-        assert_eq!(program.trim_end(), format!("{} (deleted)", next.display()));
+        let binary = String::from_utf8(output.stdout).expect("text");
+        assert_eq!(binary.trim_end(), format!("{} (deleted)", next.display()));
     }
 
     #[tokio::test]
-    async fn requests_are_repeated_only_until_a_process_may_have_carried_them_out() {
+    async fn replay_is_allowed_until_a_server_starts_serving() {
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
@@ -610,25 +610,25 @@ mod tests {
             .supervise()
             .await
             .expect("unmounted");
-        let may_repeat: Vec<_> = orders(dir.path())
+        let may_repeat: Vec<_> = commands(dir.path())
             .into_iter()
-            .map(|facts| facts.is_orderly)
+            .map(|info| info.clean_shutdown)
             .collect();
         assert_eq!(may_repeat, [false, true, true, false]);
     }
 
     #[tokio::test]
-    async fn a_signal_ends_the_mount_while_no_process_serves_it() {
+    async fn signal_unmounts_between_servers() {
         let dir = tempfile::tempdir().expect("tmp");
         // The shell dies from the forwarded signal, like a server that has not installed its
         // handlers yet.
         let mut starting = supervisor(dir.path(), "kill -TERM $PPID; exec sleep 60");
         starting.supervise().await.expect("stopped by the signal");
-        assert!(starting.handover.is_none(), "unmounted");
+        assert!(starting.takeover.is_none(), "unmounted");
         let mut between = supervisor(dir.path(), "");
-        let program = dir.path().join("no program");
-        fs::write(&program, "").expect("write");
-        between.proven.program = Some(File::open(program).expect("the file exists"));
+        let binary = dir.path().join("no program");
+        fs::write(&binary, "").expect("write");
+        between.last_good.binary = Some(File::open(binary).expect("the file exists"));
         // The first three attempts fail immediately, then the backoff begins.
         let signal = async {
             // SAFETY: plain system call without pointers.
@@ -636,6 +636,6 @@ mod tests {
         };
         let (outcome, _) = tokio::join!(between.supervise(), signal);
         outcome.expect("stopped by the signal");
-        assert!(between.handover.is_none(), "unmounted");
+        assert!(between.takeover.is_none(), "unmounted");
     }
 }

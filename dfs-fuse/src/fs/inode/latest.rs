@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dfs_common::Attr;
 
-use super::{OpenInode, open_published, reader_version};
+use super::{OpenInode, open_committed, reader_version};
 use crate::fs::{
     backend::{Backend, VersionReader as _},
     error::Error,
@@ -29,7 +29,7 @@ impl<B: Backend> OpenInode<B> {
                 return Ok(Some((open, attr)));
             }
         }
-        let Some(reader) = open_published(backend, self.ino).await? else {
+        let Some(reader) = open_committed(backend, self.ino).await? else {
             return Ok(None);
         };
         let attr = reader.attr().clone();
@@ -37,12 +37,12 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// The reader for a handle that does not use the kernel's page cache.
-    pub(crate) fn apart(reader: Arc<B::Reader>) -> Arc<B::Reader> {
+    pub(crate) fn clone_cursor(reader: Arc<B::Reader>) -> Arc<B::Reader> {
         // Nobody else has it yet, and later readers can find it as long as the handle is open.
         if Arc::strong_count(&reader) == 1 {
             reader
         } else {
-            Arc::new(reader.apart())
+            Arc::new(reader.clone_cursor())
         }
     }
 

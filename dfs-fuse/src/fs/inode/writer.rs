@@ -5,23 +5,23 @@ use std::{sync::Arc, time::Instant};
 use dfs_common::{Attr, FileId};
 use tokio::sync::{RwLockReadGuard, RwLockWriteGuard};
 
-use super::{OpenInode, Slot};
+use super::{OpenInode, WriterSlot};
 use crate::fs::{
     backend::{Backend, VersionWriter},
     cancellation,
     error::Error,
     file::WriteOffset,
-    handover::{HandoverRecord, LastAttr},
+    takeover::{CheckpointRecord, LastAttr},
 };
 
 /// Whether a writer cannot write any more, but nothing would be lost without it.
-fn is_spent<W: VersionWriter>(writer: &W) -> bool {
-    writer.has_ended() && !writer.is_dirty() && writer.failure().is_none()
+fn is_expired_clean<W: VersionWriter>(writer: &W) -> bool {
+    writer.is_session_expired() && !writer.is_dirty() && writer.failure().is_none()
 }
 
 /// Whether the next change may be lost: the session may have ended unnoticed, while there is nothing unpublished yet.
-fn is_doubtful<W: VersionWriter>(writer: &W) -> bool {
-    !writer.is_dirty() && writer.may_have_ended()
+fn lease_may_be_expired<W: VersionWriter>(writer: &W) -> bool {
+    !writer.is_dirty() && writer.session_may_be_expired()
 }
 
 impl<B: Backend> OpenInode<B> {
@@ -29,25 +29,25 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) async fn writer(
         &self,
         backend: &B,
-    ) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
+    ) -> Result<RwLockReadGuard<'_, WriterSlot<B::Writer>>, Error> {
         let slot = self.slot.read().await;
         if slot
             .as_ref()
-            .is_some_and(|writer| !is_spent(&**writer) && !is_doubtful(&**writer))
+            .is_some_and(|writer| !is_expired_clean(&**writer) && !lease_may_be_expired(&**writer))
         {
             return Ok(slot);
         }
         drop(slot);
-        self.confirm().await;
+        self.verify_session().await;
         let mut slot = self.slot.write().await;
         self.fill(&mut slot, backend).await?;
         Ok(slot.downgrade())
     }
 
     /// To be called before a change, so that a writer whose session has ended while the machine slept is replaced first.
-    async fn confirm(&self) {
-        if let Some(writer) = self.writer_now().filter(|writer| is_doubtful(&**writer)) {
-            writer.confirm().await;
+    async fn verify_session(&self) {
+        if let Some(writer) = self.writer_now().filter(|writer| lease_may_be_expired(&**writer)) {
+            writer.verify_session().await;
         }
     }
 
@@ -55,9 +55,9 @@ impl<B: Backend> OpenInode<B> {
     pub(crate) async fn slot_in_use(
         &self,
         backend: &B,
-    ) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
+    ) -> Result<RwLockReadGuard<'_, WriterSlot<B::Writer>>, Error> {
         let slot = self.slot.read().await;
-        if slot.as_ref().is_none_or(|writer| !is_spent(&**writer)) {
+        if slot.as_ref().is_none_or(|writer| !is_expired_clean(&**writer)) {
             return Ok(slot);
         }
         drop(slot);
@@ -70,8 +70,8 @@ impl<B: Backend> OpenInode<B> {
 
     /// Makes sure that there is a writer. A spent one is replaced by a writer that starts from the latest version, so
     /// that programs do not notice that the machine was suspended or offline.
-    async fn fill(&self, slot: &mut Slot<B::Writer>, backend: &B) -> Result<(), Error> {
-        let spent = slot.as_ref().filter(|writer| is_spent(&***writer)).cloned();
+    async fn fill(&self, slot: &mut WriterSlot<B::Writer>, backend: &B) -> Result<(), Error> {
+        let spent = slot.as_ref().filter(|writer| is_expired_clean(&***writer)).cloned();
         if slot.is_some() && spent.is_none() {
             return Ok(());
         }
@@ -95,9 +95,9 @@ impl<B: Backend> OpenInode<B> {
 
     /// Announces the writer to the cluster if the file is still open for writing. The cluster then keeps the file if
     /// its name is removed.
-    pub(crate) async fn hold(&self, backend: &B) -> Result<(), Error> {
+    pub(crate) async fn acquire_lease(&self, backend: &B) -> Result<(), Error> {
         let mut slot = self.slot.read().await;
-        if slot.as_ref().is_none_or(|writer| is_spent(&**writer)) {
+        if slot.as_ref().is_none_or(|writer| is_expired_clean(&**writer)) {
             drop(slot);
             let mut alone = self.slot.write().await;
             if self.state().write_handles == 0 {
@@ -107,7 +107,7 @@ impl<B: Backend> OpenInode<B> {
             slot = alone.downgrade();
         }
         let writer = slot.as_ref().expect("one was there or was put in");
-        Ok(writer.hold().await?)
+        Ok(writer.acquire_lease().await?)
     }
 
     /// To be called when the file is opened for writing, because the new handle has to see the latest published content
@@ -139,7 +139,7 @@ impl<B: Backend> OpenInode<B> {
         };
         let has_changes = || {
             writer.is_dirty() && !self.is_left_by_killed()
-                || writer.failure().is_some() && !writer.has_ended()
+                || writer.failure().is_some() && !writer.is_session_expired()
         };
         if has_changes() {
             return Ok(());
@@ -152,7 +152,7 @@ impl<B: Backend> OpenInode<B> {
             current => current?,
         };
         if current.nlink == 0
-            || current.file_id == version && !writer.has_ended() && may_stay(&writer)
+            || current.file_id == version && !writer.is_session_expired() && may_stay(&writer)
         {
             return Ok(());
         }
@@ -185,50 +185,50 @@ impl<B: Backend> OpenInode<B> {
 
     /// Whether the last flush came from a killed process, and nothing was published since.
     pub(crate) fn was_killed(&self) -> bool {
-        self.state().authors.was_killed()
+        self.state().owners.was_killed()
     }
 
     /// Notes that what was changed through `handles` was left by a killed process, although they are still open.
-    pub(crate) fn leave_changes(&self, handles: &[u64]) {
-        self.state().authors.leave_changes(handles);
+    pub(crate) fn abandon_changes(&self, handles: &[u64]) {
+        self.state().owners.abandon_changes(handles);
     }
 
     /// The slot with the writer, for writes and reads.
-    pub(crate) async fn slot(&self) -> RwLockReadGuard<'_, Slot<B::Writer>> {
+    pub(crate) async fn slot(&self) -> RwLockReadGuard<'_, WriterSlot<B::Writer>> {
         self.slot.read().await
     }
 
     /// The writer, for callers that must not wait for the slot.
-    pub(crate) fn writer_now(&self) -> Slot<B::Writer> {
+    pub(crate) fn writer_now(&self) -> WriterSlot<B::Writer> {
         self.state().writer.clone()
     }
 
     /// The writer, if it has published `version` or started from it, and has truncated nothing since.
-    pub(crate) fn lengthens(&self, version: FileId) -> Slot<B::Writer> {
+    pub(crate) fn writer_extending(&self, version: FileId) -> WriterSlot<B::Writer> {
         let state = self.state();
         // The answer to a save may be late or lost, while the cluster already has the new version.
         let is_base =
-            |writer: &B::Writer| state.base == Some(version) || writer.may_have_saved(version);
+            |writer: &B::Writer| state.base == Some(version) || writer.may_have_committed(version);
         state
             .writer
             .clone()
-            .filter(|writer| !state.is_cut && is_base(writer))
+            .filter(|writer| !state.truncated && is_base(writer))
     }
 
     /// The writer, if it has only appended to `version`.
-    pub(crate) fn appends_to(&self, version: FileId) -> Slot<B::Writer> {
+    pub(crate) fn appends_to(&self, version: FileId) -> WriterSlot<B::Writer> {
         // What a killed program has appended may be half a line, and is not published either.
-        self.lengthens(version)
+        self.writer_extending(version)
             .filter(|_| !self.is_left_by_killed() && !self.state().is_rewritten)
     }
 
     /// The writer, if a program writes through a memory mapping, or is about to. The kernel keeps what is written there
     /// only while it believes that the file is long enough.
-    pub(crate) fn mapped_writer(&self) -> Slot<B::Writer> {
+    pub(crate) fn mapped_writer(&self) -> WriterSlot<B::Writer> {
         let state = self.state();
         // A writer that has failed or ended cannot be read.
         state.writer.clone().filter(|writer| {
-            state.mapping.may_be_written() && writer.failure().is_none() && !writer.has_ended()
+            state.mapping.may_be_written() && writer.failure().is_none() && !writer.is_session_expired()
         })
     }
 
@@ -259,28 +259,28 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Notes that the file was extended from `size` bytes without writing.
-    pub(crate) fn stretched(&self, size: u64) {
-        self.state().mapping.stretched_from.get_or_insert(size);
+    pub(crate) fn on_truncate_up(&self, size: u64) {
+        self.state().mapping.extended_from.get_or_insert(size);
     }
 
     /// Notes that the file was written up to its end without a mapping. So it was not extended for a mapping.
-    pub(crate) fn filled(&self) {
-        self.state().mapping.stretched_from = None;
+    pub(crate) fn on_write_to_end(&self) {
+        self.state().mapping.extended_from = None;
     }
 
     /// The writer in `slot`, if it can take a change at once.
-    pub(crate) fn ready(slot: &Slot<B::Writer>) -> Option<&Arc<B::Writer>> {
+    pub(crate) fn ready(slot: &WriterSlot<B::Writer>) -> Option<&Arc<B::Writer>> {
         slot.as_ref()
-            .filter(|writer| !writer.has_ended() && !is_doubtful(&***writer))
+            .filter(|writer| !writer.is_session_expired() && !lease_may_be_expired(&***writer))
     }
 
     /// Whether the writer has failed, and there is a published version to fall back to.
     fn has_lost_all(&self, writer: &B::Writer) -> bool {
-        writer.failure().is_some() && self.state().is_published
+        writer.failure().is_some() && self.state().is_committed
     }
 
     /// Replaces the writer by one with empty content.
-    async fn begin_anew(&self, slot: &mut Slot<B::Writer>, backend: &B) -> Result<(), Error> {
+    async fn reset_empty(&self, slot: &mut WriterSlot<B::Writer>, backend: &B) -> Result<(), Error> {
         let writer = backend.open_writer(self.ino, true).await?;
         cancellation::check()?;
         let old = slot.clone();
@@ -292,40 +292,40 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// The slot with the writer, unless somebody holds it for writing.
-    pub(crate) fn try_slot(&self) -> Option<RwLockReadGuard<'_, Slot<B::Writer>>> {
+    pub(crate) fn try_slot(&self) -> Option<RwLockReadGuard<'_, WriterSlot<B::Writer>>> {
         self.slot.try_read().ok()
     }
 
     /// The slot with the writer, held for writing.
-    pub(crate) async fn slot_mut(&self) -> RwLockWriteGuard<'_, Slot<B::Writer>> {
+    pub(crate) async fn slot_mut(&self) -> RwLockWriteGuard<'_, WriterSlot<B::Writer>> {
         self.slot.write().await
     }
 
     /// Truncates the content for open(O_TRUNC), in the existing writer or in a new one.
     pub(crate) async fn truncate_at_open(&self, backend: &B) -> Result<(), Error> {
-        self.confirm().await;
+        self.verify_session().await;
         let mut slot = self.slot.write().await;
         // A writer that cannot write any more is replaced, unless it has changes that this truncation does not discard.
         let can_write = |writer: &&Arc<B::Writer>| {
-            (writer.is_dirty() || !writer.has_ended()) && !self.has_lost_all(writer)
+            (writer.is_dirty() || !writer.is_session_expired()) && !self.has_lost_all(writer)
         };
         match slot.as_ref().filter(can_write) {
             Some(writer) => {
                 cancellation::check()?;
                 writer.truncate(0).await?;
             }
-            None => self.begin_anew(&mut slot, backend).await?,
+            None => self.reset_empty(&mut slot, backend).await?,
         }
         self.versions.lock().clear();
         let mut state = self.state();
         state.failed.clear();
         state.is_touched = false;
-        state.is_cut = true;
-        state.authors.begin_anew();
+        state.truncated = true;
+        state.owners.reset_empty();
         state.changes.begun += 1;
         state.changes.non_appends += 1;
         state.set_written();
-        state.tell_successor(self.ino);
+        state.checkpoint(self.ino);
         Ok(())
     }
 
@@ -340,29 +340,29 @@ impl<B: Backend> OpenInode<B> {
         let mut state = self.state();
         state.attr = Some(attr);
         state.fetched = Some(Instant::now());
-        state.is_published = false;
+        state.is_committed = false;
         state.has_known_name = true;
         Ok(())
     }
 
-    async fn install(&self, slot: &mut Slot<B::Writer>, writer: B::Writer) -> Result<(), Error> {
-        let is_unpublished = writer.is_dirty();
+    async fn install(&self, slot: &mut WriterSlot<B::Writer>, writer: B::Writer) -> Result<(), Error> {
+        let is_uncommitted = writer.is_dirty();
         let attr = writer.attr().await;
         let is_changed = self.state().changes.begun > 0;
         let last = LastAttr::of(&attr);
         let ino = self.ino;
         let version = attr.file_id;
-        let record = HandoverRecord::Changes {
+        let record = CheckpointRecord::Changes {
             ino,
-            is_unpublished,
+            is_uncommitted,
             is_changed,
             is_only_appended: false,
             version,
             last,
         };
-        let entry = self.handover_log.add(record)?;
+        let entry = self.checkpoint_log.add(record)?;
         let writer = Arc::new(writer);
-        *self.published.lock().await = None;
+        *self.committed.lock().await = None;
         let mut state = self.state();
         state.base = attr.file_id;
         state.attr = Some(attr);
@@ -375,7 +375,7 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Removes the writer.
-    pub(crate) fn uninstall(&self, slot: &mut Slot<B::Writer>) -> Slot<B::Writer> {
+    pub(crate) fn uninstall(&self, slot: &mut WriterSlot<B::Writer>) -> WriterSlot<B::Writer> {
         let mut state = self.state();
         state.writer = None;
         state.mapping.end();
@@ -396,16 +396,16 @@ impl<B: Backend> OpenInode<B> {
         backend: &B,
         handle: Option<u64>,
         size: u64,
-    ) -> Result<RwLockReadGuard<'_, Slot<B::Writer>>, Error> {
-        self.confirm().await;
+    ) -> Result<RwLockReadGuard<'_, WriterSlot<B::Writer>>, Error> {
+        self.verify_session().await;
         let mut slot = self.slot.write().await;
         cancellation::check()?;
-        let gives_way = size == 0
+        let needs_reset = size == 0
             && slot
                 .as_ref()
                 .is_some_and(|writer| self.has_lost_all(writer));
-        if gives_way {
-            self.begin_anew(&mut slot, backend).await?;
+        if needs_reset {
+            self.reset_empty(&mut slot, backend).await?;
         }
         if let Err(error) = self.fill(&mut slot, backend).await {
             if let Some(handle) = handle {
@@ -416,24 +416,24 @@ impl<B: Backend> OpenInode<B> {
         let writer = slot.as_ref().expect("one was there or was put in");
         match handle {
             // Nothing is left with which new bytes could be mixed, and nothing of a write that was refused would be left.
-            Some(handle) if size == 0 => _ = self.end_reading(handle),
+            Some(handle) if size == 0 => _ = self.on_sync(handle),
             Some(handle) => {
                 self.check_failed(handle)?;
-                self.check_reading(handle)?;
+                self.check_conflict(handle)?;
             }
             None => {}
         }
         match handle {
             Some(handle) => self.set_changed_by(handle),
             // The content is no longer only what a killed process has left.
-            None => self.state().authors.join(),
+            None => self.state().owners.join(),
         }
-        let changing = self.change(false);
+        let changing = self.begin_change(false);
         {
             let mut state = self.state();
-            state.is_cut |= gives_way || size < writer.size();
+            state.truncated |= needs_reset || size < writer.size();
             if size > writer.size() {
-                state.mapping.stretched_from.get_or_insert(writer.size());
+                state.mapping.extended_from.get_or_insert(writer.size());
             }
         }
         writer.truncate(size).await?;

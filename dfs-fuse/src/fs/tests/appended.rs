@@ -18,7 +18,7 @@ impl Mount {
 }
 
 #[tokio::test]
-async fn what_a_killed_program_has_appended_is_kept() {
+async fn appends_of_killed_process_are_kept() {
     let mount = Mount::new();
     let killed = Killed::new();
     let (ino, log) = mount.create_with("log", libc::O_APPEND).await;
@@ -36,7 +36,7 @@ async fn what_a_killed_program_has_appended_is_kept() {
 }
 
 #[tokio::test]
-async fn what_a_killed_program_has_appended_to_its_other_changes_goes_with_them() {
+async fn appends_after_other_changes_of_killed_process_are_discarded() {
     let mount = Mount::new();
     let killed = Killed::new();
     let (_, new) = mount.create("new").await;
@@ -65,7 +65,7 @@ async fn what_a_killed_program_has_appended_to_its_other_changes_goes_with_them(
 }
 
 #[tokio::test]
-async fn a_mount_can_keep_whatever_killed_programs_have_written() {
+async fn killed_keep_commits_all_data() {
     let mount = Mount::with(&FakeCluster::default(), |options| {
         options.keeps_killed = true
     });
@@ -81,7 +81,7 @@ async fn a_mount_can_keep_whatever_killed_programs_have_written() {
 }
 
 #[tokio::test]
-async fn other_changes_count_until_they_are_published() {
+async fn non_append_changes_count_until_committed() {
     let mount = Mount::new();
     let killed = Killed::new();
     let ino = mount.file("log", "old").await;
@@ -89,7 +89,7 @@ async fn other_changes_count_until_they_are_published() {
     // As logrotate does with copytruncate, while the program goes on writing.
     mount.append(log, "er").await;
     mount.fs.resize(ino, Some(log), 0).await.expect("ftruncate");
-    let answer = mount.cluster.hold_answer();
+    let answer = mount.cluster.delay_response();
     let appending = async {
         mount.append(log, "new").await;
         answer.notify_one();
@@ -102,20 +102,20 @@ async fn other_changes_count_until_they_are_published() {
 }
 
 #[tokio::test]
-async fn what_was_appended_is_published_while_the_file_stays_open() {
+async fn appends_are_committed_in_background() {
     let mount = Mount::new();
     let killed = Killed::new();
     let (ino, log) = mount.create_with("log", libc::O_APPEND).await;
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log"), None, "nothing was appended");
     mount.append(log, "one ").await;
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log").as_deref(), Some("one "));
     // Readers on this mount do not wait for the next time.
     let reader = mount.open(ino, READ).await.handle;
     mount.append(log, "and ").await;
     assert_eq!(mount.read(reader).await, "one and ");
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.fs.commit_appended(Duration::ZERO).await;
     mount.append(log, "two ").await;
     assert_eq!(
         mount.fs.read(reader, 8, 100).await.expect("read").concat(),
@@ -123,31 +123,31 @@ async fn what_was_appended_is_published_while_the_file_stays_open() {
     );
     mount.fs.release(reader).await;
     // What is appended during a publication belongs to the next one.
-    let answer = mount.cluster.hold_answer();
+    let answer = mount.cluster.delay_response();
     let appending = async {
         mount.append(log, "three ").await;
         answer.notify_one();
     };
-    tokio::join!(mount.fs.save_appended(Duration::ZERO), appending);
+    tokio::join!(mount.fs.commit_appended(Duration::ZERO), appending);
     assert_eq!(mount.text("log").as_deref(), Some("one and two "));
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log").as_deref(), Some("one and two three "));
 
     // Not with changes that were made otherwise, until somebody has published them.
     mount.append(log, "four").await;
     let other = mount.open(ino, WRITE).await.handle;
     mount.write(other, 0, "O").await;
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log").as_deref(), Some("one and two three "));
     mount.fs.fsync(other).await.expect("fsync");
     mount.append(log, "!").await;
-    let answer = mount.cluster.hold_answer();
+    let answer = mount.cluster.delay_response();
     let dying = async {
         mount.write(other, 0, "T").await;
         mount.fs.flush(other, killed.0.id()).await.expect("flush");
         answer.notify_one();
     };
-    tokio::join!(mount.fs.save_appended(Duration::ZERO), dying);
+    tokio::join!(mount.fs.commit_appended(Duration::ZERO), dying);
     mount.fs.release(other).await;
     mount.kill(log, &killed).await;
     assert_eq!(
@@ -158,25 +158,25 @@ async fn what_was_appended_is_published_while_the_file_stays_open() {
 }
 
 #[tokio::test]
-async fn readers_get_what_was_appended_after_a_save_without_an_answer() {
+async fn readers_see_appends_after_unacknowledged_background_commit() {
     let mount = Mount::new();
     let (ino, log) = mount.create_with("log", libc::O_APPEND).await;
     mount.append(log, "one ").await;
     mount.fs.fsync(log).await.expect("fsync");
     mount.append(log, "two ").await;
-    mount.cluster.lose_answers(true);
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.cluster.drop_responses(true);
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.text("log").as_deref(), Some("one two "));
     mount.append(log, "three").await;
     let reader = mount.open(ino, READ).await.handle;
     assert_eq!(mount.read(reader).await, "one two three");
-    mount.cluster.lose_answers(false);
-    mount.fs.save_appended(Duration::ZERO).await;
+    mount.cluster.drop_responses(false);
+    mount.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(mount.read(reader).await, "one two three");
 }
 
 #[tokio::test]
-async fn appending_goes_on_if_it_cannot_be_published_meanwhile() {
+async fn appends_continue_after_failed_background_commit() {
     let mount = Mount::new();
     let (_, log) = mount.create_with("log", libc::O_APPEND).await;
     mount.append(log, "one ").await;
@@ -185,17 +185,17 @@ async fn appending_goes_on_if_it_cannot_be_published_meanwhile() {
         ErrorCode::VersionConflict,
         ErrorCode::AlreadyExists,
     ] {
-        mount.cluster.fail_publish(Some(code));
-        mount.fs.save_appended(Duration::ZERO).await;
+        mount.cluster.fail_commit(Some(code));
+        mount.fs.commit_appended(Duration::ZERO).await;
         mount.append(log, "more ").await;
     }
-    mount.cluster.fail_publish(None);
+    mount.cluster.fail_commit(None);
     mount.fs.fsync(log).await.expect("fsync");
     assert_eq!(mount.text("log").as_deref(), Some("one more more more "));
 
     let once = Mount::with(&FakeCluster::default(), |options| options.write_once = true);
     let (_, log) = once.create_with("log", libc::O_APPEND).await;
     once.append(log, "whole").await;
-    once.fs.save_appended(Duration::ZERO).await;
+    once.fs.commit_appended(Duration::ZERO).await;
     assert_eq!(once.text("log"), None, "it could not be written any more");
 }

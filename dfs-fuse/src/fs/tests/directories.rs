@@ -1,19 +1,19 @@
 //! Tests of the directory attributes cached from mutation responses.
 
 use super::*;
-use crate::fs::coherence::tests::FakeKernel;
+use crate::fs::cache_lease::tests::FakeKernel;
 
 const DIR: InodeId = InodeId::ROOT;
 
 /// Attributes of the directory, and how often the cluster was asked for them.
 async fn stat(mount: &Mount) -> (Attr, usize) {
-    mount.cluster.take_asked();
+    mount.cluster.take_getattr_count();
     let found = mount.fs.getattr(DIR, None).await.expect("getattr");
-    (found.attr, mount.cluster.take_asked())
+    (found.attr, mount.cluster.take_getattr_count())
 }
 
 #[tokio::test]
-async fn after_a_change_the_directory_is_known() {
+async fn mutation_caches_directory_attributes() {
     let mount = Mount::new();
     let (_, handle) = mount.create("f").await;
     assert_eq!(stat(&mount).await, (mount.cluster.dir(), 0));
@@ -38,13 +38,13 @@ async fn after_a_change_the_directory_is_known() {
 }
 
 #[tokio::test]
-async fn what_is_known_of_the_root_is_shown_while_metadata_is_away() {
+async fn cached_root_attributes_are_used_while_metadata_is_unreachable() {
     let mount = Mount::new();
     stat(&mount).await;
     mount.create("f").await;
     let (latest, _) = stat(&mount).await;
-    mount.cluster.go_away();
-    mount.fs.coherence().lose(&Reached::default());
+    mount.cluster.make_unreachable();
+    mount.fs.cache().expire(&OpenInodeSet::default());
     assert_eq!(
         stat(&mount).await.0,
         latest,
@@ -70,10 +70,10 @@ async fn an_older_leader_is_asked() {
 }
 
 #[tokio::test]
-async fn the_kernel_hears_that_a_new_file_was_published() {
+async fn first_commit_invalidates_parent_attributes() {
     let mount = Mount::new();
     let kernel = FakeKernel::default();
-    mount.fs.coherence().connect(Box::new(kernel.clone()));
+    mount.fs.cache().connect(Box::new(kernel.clone()));
     let (ino, handle) = mount.create("f").await;
     stat(&mount).await;
     mount.close(handle).await;
@@ -84,15 +84,15 @@ async fn the_kernel_hears_that_a_new_file_was_published() {
 }
 
 #[tokio::test]
-async fn what_another_mount_changes_meanwhile_is_not_hidden() {
+async fn concurrent_remote_change_is_not_hidden() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
-    mount.fs.coherence().renew(Instant::now());
+    mount.fs.cache().renew(Instant::now());
     let (_, handle) = mount.create("f").await;
-    let answer = mount.cluster.hold_answer();
+    let answer = mount.cluster.delay_response();
     let change = async {
         other.create("g").await;
-        mount.fs.coherence().attrs_changed(&[DIR]);
+        mount.fs.cache().attrs_changed(&[DIR]);
         answer.notify_one();
     };
     let (synced, ()) = tokio::join!(mount.fs.fsync(handle), change);
@@ -109,65 +109,65 @@ fn after(changes: u64) -> Option<Attr> {
     })
 }
 
-fn known(coherence: &Coherence) -> Option<u64> {
-    coherence.dir(DIR).map(|found| found.attr.generation)
+fn known(cache: &CacheLease) -> Option<u64> {
+    cache.cached_dir_attr(DIR).map(|found| found.attr.generation)
 }
 
 #[test]
-fn changes_may_be_answered_in_any_order() {
-    let coherence = Coherence::new(Duration::from_secs(1));
-    let mark = coherence.mark();
-    let asked = Some(mark);
-    coherence.dir_changed_here(DIR, asked, after(2));
-    coherence.dir_changed_here(DIR, asked, after(1));
-    assert_eq!(known(&coherence), Some(2));
-    coherence.dir_changed_here(DIR, None, after(3));
-    assert_eq!(known(&coherence), Some(3));
+fn responses_may_be_reordered() {
+    let cache = CacheLease::new(Duration::from_secs(1));
+    let seq = cache.change_seq();
+    let request = Some(seq);
+    cache.record_local_dir_change(DIR, request, after(2));
+    cache.record_local_dir_change(DIR, request, after(1));
+    assert_eq!(known(&cache), Some(2));
+    cache.record_local_dir_change(DIR, None, after(3));
+    assert_eq!(known(&cache), Some(3));
     assert!(
-        coherence.has_changed(mark, &[DIR]),
+        cache.has_changed(seq, &[DIR]),
         "other answers on their way may be older"
     );
-    coherence.dir_changed_here(DIR, asked, None);
-    assert_eq!(known(&coherence), None);
-    coherence.dir_changed_here(DIR, asked, after(5));
+    cache.record_local_dir_change(DIR, request, None);
+    assert_eq!(known(&cache), None);
+    cache.record_local_dir_change(DIR, request, after(5));
     assert_eq!(
-        known(&coherence),
+        known(&cache),
         None,
         "the fourth change may have been made after it"
     );
-    coherence.dir_changed_here(DIR, None, after(6));
-    assert_eq!(known(&coherence), None);
-    coherence.dir_changed_here(DIR, Some(coherence.mark()), after(7));
-    assert_eq!(known(&coherence), Some(7));
+    cache.record_local_dir_change(DIR, None, after(6));
+    assert_eq!(known(&cache), None);
+    cache.record_local_dir_change(DIR, Some(cache.change_seq()), after(7));
+    assert_eq!(known(&cache), Some(7));
 }
 
 #[test]
-fn whatever_else_may_have_changed_a_directory_counts() {
-    let changes: [fn(&Coherence); 5] = [
-        |coherence| coherence.attrs_changed(&[DIR]),
-        |coherence| coherence.changed_here(DIR),
-        |coherence| coherence.doubt(&Reached::default()),
-        |coherence| assert!(coherence.lose(&Reached::default())),
-        Coherence::dir_moved_here,
+fn other_changes_evict_directory_attributes() {
+    let changes: [fn(&CacheLease); 5] = [
+        |cache| cache.attrs_changed(&[DIR]),
+        |cache| cache.record_local_change(DIR),
+        |cache| cache.invalidate_all(&OpenInodeSet::default()),
+        |cache| assert!(cache.expire(&OpenInodeSet::default())),
+        CacheLease::record_local_dir_move,
     ];
     for (case, change) in changes.into_iter().enumerate() {
-        let coherence = Coherence::new(Duration::from_secs(1));
-        coherence.renew(Instant::now());
-        let asked = Some(coherence.mark());
-        coherence.dir_changed_here(DIR, asked, after(1));
-        assert_eq!(known(&coherence), Some(1), "{case}");
-        change(&coherence);
-        assert_eq!(known(&coherence), None, "{case}");
-        coherence.dir_changed_here(DIR, asked, after(2));
-        assert_eq!(known(&coherence), None, "{case}: it was requested before");
-        coherence.dir_changed_here(DIR, Some(coherence.mark()), after(3));
-        assert_eq!(known(&coherence), Some(3), "{case}");
+        let cache = CacheLease::new(Duration::from_secs(1));
+        cache.renew(Instant::now());
+        let request = Some(cache.change_seq());
+        cache.record_local_dir_change(DIR, request, after(1));
+        assert_eq!(known(&cache), Some(1), "{case}");
+        change(&cache);
+        assert_eq!(known(&cache), None, "{case}");
+        cache.record_local_dir_change(DIR, request, after(2));
+        assert_eq!(known(&cache), None, "{case}: it was requested before");
+        cache.record_local_dir_change(DIR, Some(cache.change_seq()), after(3));
+        assert_eq!(known(&cache), Some(3), "{case}");
     }
 }
 
 #[test]
-fn without_a_cache_directories_are_asked_for() {
-    let coherence = Coherence::new(Duration::ZERO);
-    coherence.dir_changed_here(DIR, Some(coherence.mark()), after(1));
-    assert_eq!(known(&coherence), None);
+fn zero_attr_timeout_disables_directory_cache() {
+    let cache = CacheLease::new(Duration::ZERO);
+    cache.record_local_dir_change(DIR, Some(cache.change_seq()), after(1));
+    assert_eq!(known(&cache), None);
 }

@@ -4,16 +4,16 @@ use std::fs::File;
 
 use dfs_common::record_file::RecordFile;
 
-use super::{dir::Listing, *};
+use super::{dir::ListingCacheMode, *};
 
-fn opendir(mount: &Mount) -> (u64, Listing) {
+fn opendir(mount: &Mount) -> (u64, ListingCacheMode) {
     mount.fs.opendir(InodeId::ROOT).expect("opendir")
 }
 
 async fn list(mount: &Mount, stream: u64, from: u64, limit: usize) -> (Vec<String>, u64) {
     let mut names = Vec::new();
     let mut next = from;
-    let sink = |entry: dir::Entry<'_>| {
+    let sink = |entry: dir::ReaddirEntry<'_>| {
         if names.len() == limit {
             return true;
         }
@@ -37,7 +37,7 @@ async fn ten(mount: &Mount) {
 }
 
 #[tokio::test]
-async fn a_listing_in_buffers_of_any_size_is_whole() {
+async fn listing_is_complete_for_any_buffer_size() {
     let mount = Mount::new();
     let mut expected = vec![".".to_owned(), "..".to_owned()];
     for index in 0..10 {
@@ -72,14 +72,14 @@ async fn a_listing_in_buffers_of_any_size_is_whole() {
 }
 
 #[tokio::test]
-async fn every_offset_of_a_listing_of_many_pages_can_be_returned_to() {
+async fn seekdir_works_across_pages() {
     let mount = Mount::new();
     for index in 0..50 {
         mount.file(&format!("n{index:02}"), "").await;
     }
     let (first, _) = opendir(&mount);
     let (second, listing) = opendir(&mount);
-    assert_eq!(listing, Listing::Bypass);
+    assert_eq!(listing, ListingCacheMode::Bypass);
     // The second one starts in the middle, and both go back and forth.
     for (stream, from) in [
         (first, 2),
@@ -130,7 +130,7 @@ async fn files_being_written_are_listed_with_their_size() {
     mount.write(handle, 0, "12345").await;
     let (stream, _) = opendir(&mount);
     let mut sizes = Vec::new();
-    let sink = |entry: dir::Entry<'_>| {
+    let sink = |entry: dir::ReaddirEntry<'_>| {
         let found = entry.attr.expect("asked for");
         sizes.push((
             String::from_utf8_lossy(entry.name).into_owned(),
@@ -150,7 +150,7 @@ async fn files_being_written_are_listed_with_their_size() {
 }
 
 #[tokio::test]
-async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
+async fn readdir_cache_hits_once_and_only_under_lease() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     for name in ["a", "b", "c", "d", "e"] {
@@ -169,7 +169,7 @@ async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
         mount.fs.releasedir(stream);
     };
     listed().await;
-    mount.fs.coherence().renew(std::time::Instant::now());
+    mount.fs.cache().renew(std::time::Instant::now());
     listed().await;
     // Changes of the other mount are not reported here, so outdated answers show what comes from the cache.
     for name in ["a", "b", "c", "d"] {
@@ -184,14 +184,14 @@ async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
         !looked_up("a").await,
         "the second time the cluster is asked"
     );
-    mount.fs.coherence().changed_here(InodeId::ROOT);
-    mount.fs.unsee(InodeId::ROOT, b"b");
+    mount.fs.cache().record_local_change(InodeId::ROOT);
+    mount.fs.evict_entry(InodeId::ROOT, b"b");
     assert!(
         !looked_up("b").await,
         "it was told that this name has changed"
     );
     assert!(looked_up("c").await, "and nothing of this one");
-    mount.fs.lose_lease();
+    mount.fs.expire_lease();
     assert!(
         !looked_up("d").await && looked_up("e").await,
         "without the lease everything is asked for"
@@ -199,18 +199,18 @@ async fn names_of_a_listing_are_answered_once_and_only_under_the_lease() {
 }
 
 #[tokio::test]
-async fn what_the_kernel_has_shown_by_itself_is_not_counted_again() {
+async fn listing_resumes_after_kernel_cached_entries() {
     let mount = Mount::new();
     ten(&mount).await;
-    mount.fs.coherence().renew(Instant::now());
+    mount.fs.cache().renew(Instant::now());
     let (first, listing) = opendir(&mount);
-    assert_eq!(listing, Listing::Fresh);
+    assert_eq!(listing, ListingCacheMode::Fresh);
     let (_, offset) = list(&mount, first, 0, 7).await;
     let (_, end) = list(&mount, first, offset, usize::MAX).await;
     mount.fs.releasedir(first);
     // From its cache, the kernel shows entries up to "n4", and they are removed. Then it loses the cache.
     let (second, listing) = opendir(&mount);
-    assert_eq!(listing, Listing::Keep);
+    assert_eq!(listing, ListingCacheMode::Keep);
     for index in 0..5 {
         mount
             .fs
@@ -230,7 +230,7 @@ async fn what_the_kernel_has_shown_by_itself_is_not_counted_again() {
     mount.fs.releasedir(second);
     assert_eq!(
         opendir(&mount).1,
-        Listing::Fresh,
+        ListingCacheMode::Fresh,
         "the directory has changed"
     );
 }
@@ -242,10 +242,10 @@ async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
     let mut mount = Mount::new();
     let options = mount.fs.options;
     let serve = |ledger| {
-        Fs::new(
+        FileSystem::new(
             mount.cluster.clone(),
             options,
-            HandoverLog::new(Some(ledger)),
+            CheckpointLog::new(Some(ledger)),
         )
     };
     let before = serve(Arc::clone(&ledger));
@@ -262,22 +262,22 @@ async fn taken_over(is_orderly: bool) -> (Mount, u64, u64, u64) {
             .await
             .expect("unlink");
     }
-    let recorded = mount.fs.record_listings().await.expect("memory");
+    let recorded = mount.fs.checkpoint_listings().await.expect("memory");
     let (ledger, found) = RecordFile::open(after).expect("whole");
     ledger.take_over();
-    let next_process = Fs::new(
+    let next_process = FileSystem::new(
         mount.cluster.clone(),
         options,
-        HandoverLog::new(Some(ledger)),
+        CheckpointLog::new(Some(ledger)),
     );
-    next_process.inherit(handover::decode_all(found), 1 << 40, is_orderly);
+    next_process.inherit(takeover::decode_all(found), 1 << 40, is_orderly);
     // A process that ends drops nothing.
     std::mem::forget((recorded, std::mem::replace(&mut mount.fs, next_process)));
     (mount, stream, next, end)
 }
 
 #[tokio::test]
-async fn a_listing_goes_on_in_the_next_process() {
+async fn listing_resumes_after_upgrade() {
     let (mount, stream, next, end) = taken_over(true).await;
     assert_eq!(
         list(&mount, stream, next, usize::MAX).await.0,
@@ -287,7 +287,7 @@ async fn a_listing_goes_on_in_the_next_process() {
 }
 
 #[tokio::test]
-async fn after_a_crash_a_listing_ends_with_an_error_unless_everything_was_read() {
+async fn partial_listing_fails_after_crash() {
     let (mount, stream, next, end) = taken_over(false).await;
     let outcome = mount.fs.readdir(stream, next, false, |_| true).await;
     assert_eq!(
@@ -300,10 +300,10 @@ async fn after_a_crash_a_listing_ends_with_an_error_unless_everything_was_read()
         7,
         "it can be read again"
     );
-    mount.fs.coherence().renew(Instant::now());
+    mount.fs.cache().renew(Instant::now());
     assert_eq!(
         opendir(&mount).1,
-        Listing::Bypass,
+        ListingCacheMode::Bypass,
         "somebody else has it open"
     );
 }

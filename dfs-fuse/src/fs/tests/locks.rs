@@ -3,7 +3,7 @@
 use dfs_client::LockRequest;
 use dfs_common::lock::{LockClass, LockMode};
 
-use super::{changers::Process, *};
+use super::{dirty_owners::CallerId, *};
 
 const PROCESS: u64 = 77;
 
@@ -18,7 +18,7 @@ async fn lock_through(mount: &Mount, handle: u64, ino: InodeId) -> Result<(), Er
     };
     mount
         .fs
-        .publish_before_sharing(handle, ino, request)
+        .commit_before_downgrade(handle, ino, request)
         .await?;
     mount
         .fs
@@ -27,7 +27,7 @@ async fn lock_through(mount: &Mount, handle: u64, ino: InodeId) -> Result<(), Er
 }
 
 #[tokio::test]
-async fn a_lock_belongs_to_the_handle_that_has_locked_last() {
+async fn lock_belongs_to_last_locking_handle() {
     let mount = Mount::new();
     let ino = mount.file("f", "x").await;
     let first = mount.open(ino, READ).await.handle;
@@ -48,7 +48,7 @@ async fn a_lock_belongs_to_the_handle_that_has_locked_last() {
 }
 
 #[tokio::test]
-async fn a_lock_that_cannot_be_granted_yet_is_busy() {
+async fn lock_in_grace_period_returns_eagain() {
     let mount = Mount::new();
     let ino = mount.file("f", "x").await;
     let handle = mount.open(ino, READ).await.handle;
@@ -63,11 +63,11 @@ async fn a_lock_that_cannot_be_granted_yet_is_busy() {
 }
 
 #[tokio::test]
-async fn an_empty_file_that_loses_its_name_while_it_is_locked_is_not_locked() {
+async fn lock_fails_after_lost_create_race() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     // When the lock asks who has the name, nobody else has published it yet.
-    mount.cluster.fail_publish(Some(ErrorCode::AlreadyExists));
+    mount.cluster.fail_commit(Some(ErrorCode::AlreadyExists));
     let refused = lock_through(&mount, handle, ino)
         .await
         .expect_err("others lock another file");
@@ -75,23 +75,23 @@ async fn an_empty_file_that_loses_its_name_while_it_is_locked_is_not_locked() {
 }
 
 /// A process whose record locks belong to `owner`.
-fn process(owner: u64) -> Process {
-    Process {
+fn process(owner: u64) -> CallerId {
+    CallerId {
         owner: Some(owner),
         thread: 0,
     }
 }
 
 /// Opens a published file and writes `text` to its start, as a process would.
-async fn change(mount: &Mount, ino: InodeId, by: Process, text: &str) -> u64 {
+async fn change(mount: &Mount, ino: InodeId, by: CallerId, text: &str) -> u64 {
     let handle = mount.open(ino, libc::O_RDWR).await.handle;
-    mount.fs.note_changer(handle, by);
+    mount.fs.record_writer(handle, by);
     mount.write(handle, 0, text).await;
     handle
 }
 
 #[tokio::test]
-async fn what_was_written_under_an_exclusive_lock_is_published_before_it_is_shared() {
+async fn lock_downgrade_commits_first() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let handle = change(&mount, ino, process(PROCESS), "new").await;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use super::*;
 
 #[tokio::test]
-async fn a_reader_goes_on_with_a_version_that_only_adds_to_its_own() {
+async fn reader_follows_appended_version() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     let ino = mount.file("log", "one\n").await;
@@ -26,7 +26,7 @@ async fn a_reader_goes_on_with_a_version_that_only_adds_to_its_own() {
     let third = mount.open(ino, READ).await;
     assert_ne!(
         third.caching,
-        Caching::Bypass,
+        CacheMode::Bypass,
         "all have the current version"
     );
     // Now the content differs from the start.
@@ -42,7 +42,7 @@ async fn a_reader_goes_on_with_a_version_that_only_adds_to_its_own() {
 }
 
 #[tokio::test]
-async fn pages_behind_the_end_of_a_version_have_what_was_written_there() {
+async fn pages_past_version_end_contain_written_data() {
     let mount = Mount::new();
     let ino = mount.file("log", "one\n").await;
     let reader = mount.open(ino, READ).await.handle;
@@ -75,7 +75,7 @@ async fn pages_behind_the_end_of_a_version_have_what_was_written_there() {
     assert!(
         mount
             .fs
-            .write_at_once(writer, WriteOffset::At(8), b"three\n")
+            .try_write(writer, WriteOffset::At(8), b"three\n")
             .await
             .is_none(),
         "the kernel has to forget pages first"
@@ -88,15 +88,15 @@ async fn pages_behind_the_end_of_a_version_have_what_was_written_there() {
 }
 
 #[tokio::test]
-async fn pages_of_a_file_that_is_written_are_read_while_metadata_is_away_for_long() {
+async fn dirty_file_pages_are_readable_during_metadata_outage() {
     let mount = Mount::new();
     let ino = mount.file("f", "one").await;
     let reader = mount.open(ino, READ).await.handle;
     let mapped = mount.open(ino, libc::O_RDWR).await.handle;
     mount.write(mapped, 0, "O").await;
     mount.fs.fsync(mapped).await.expect("fsync");
-    mount.cluster.end_session_in_sleep();
-    mount.cluster.go_away();
+    mount.cluster.end_session_unnoticed();
+    mount.cluster.make_unreachable();
     let page = tokio::time::timeout(Duration::ZERO, mount.fs.read_pages(mapped, 0, 4096)).await;
     assert_eq!(
         page.expect("it asks nobody").expect("read").concat(),
@@ -106,7 +106,7 @@ async fn pages_of_a_file_that_is_written_are_read_while_metadata_is_away_for_lon
 }
 
 #[tokio::test]
-async fn a_reader_around_the_page_cache_goes_on_at_its_end() {
+async fn direct_reader_follows_at_eof() {
     let mount = Mount::new();
     let other = Mount::of(&mount.cluster);
     let ino = mount.file("log", "one\n").await;
@@ -117,7 +117,7 @@ async fn a_reader_around_the_page_cache_goes_on_at_its_end() {
     let direct = mount.open(ino, READ).await;
     assert_eq!(
         direct.caching,
-        Caching::Bypass,
+        CacheMode::Bypass,
         "the pages are those of the old version"
     );
     assert_eq!(mount.read(direct.handle).await, "another");
@@ -154,7 +154,7 @@ async fn a_version_is_opened_once_for_all_its_readers() {
     for reader in direct {
         assert_eq!(
             (reader.caching, mount.read(reader.handle).await),
-            (Caching::Bypass, "two".into())
+            (CacheMode::Bypass, "two".into())
         );
         mount.close(reader.handle).await;
     }
@@ -167,7 +167,7 @@ async fn a_version_is_opened_once_for_all_its_readers() {
 }
 
 #[tokio::test]
-async fn who_opens_a_file_reads_all_that_was_appended_on_this_mount() {
+async fn new_reader_sees_local_appends() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let writer = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
@@ -261,7 +261,7 @@ async fn who_opens_a_file_reads_all_that_was_appended_on_this_mount() {
 }
 
 #[tokio::test]
-async fn who_opens_a_file_reads_nothing_of_it_that_is_being_written_anew() {
+async fn new_reader_does_not_see_uncommitted_rewrite() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let writer = mount.open(ino, WRITE).await.handle;
@@ -293,7 +293,7 @@ async fn who_opens_a_file_reads_nothing_of_it_that_is_being_written_anew() {
 }
 
 #[tokio::test]
-async fn a_reader_of_an_older_version_does_not_make_a_writer_fail_that_has_lost_nothing() {
+async fn old_reader_does_not_poison_clean_writer() {
     let mount = Mount::new();
     let ino = mount.file("f", "one").await;
     let reader = mount.open(ino, READ).await.handle;
@@ -311,17 +311,17 @@ async fn a_reader_of_an_older_version_does_not_make_a_writer_fail_that_has_lost_
 }
 
 #[tokio::test]
-async fn a_program_reads_what_it_is_writing_or_if_that_is_lost_what_was_there_before() {
+async fn process_reads_own_writes_or_last_commit() {
     // The program is this one. A local file stands for its descriptor of the file on the mount.
     let local = tempfile::NamedTempFile::new().expect("tmp");
     let number = InodeId(local.as_file().metadata().expect("metadata").ino());
     let ends: [fn(&Mount); 2] = [
-        |mount| mount.cluster.fail_publish(Some(ErrorCode::NoSpace)),
+        |mount| mount.cluster.fail_commit(Some(ErrorCode::NoSpace)),
         |mount| mount.cluster.end_session(),
     ];
     for end in ends {
         let mount = Mount::new();
-        let (major, minor) = caller::device_of(local.path());
+        let (major, minor) = procfs::device_of(local.path());
         mount.fs.set_device(major, minor);
         mount.cluster.choose_number(number);
         let ino = mount.file("f", "old").await;

@@ -20,10 +20,10 @@ impl Recorded {
     fn new() -> Self {
         let ledger = RecordFile::new().expect("memory");
         let mut mount = Mount::new();
-        mount.fs = Fs::new(
+        mount.fs = FileSystem::new(
             mount.cluster.clone(),
             mount.fs.options,
-            HandoverLog::new(Some(Arc::clone(&ledger))),
+            CheckpointLog::new(Some(Arc::clone(&ledger))),
         );
         Self { mount, ledger }
     }
@@ -38,9 +38,9 @@ impl Recorded {
         );
         let (ledger, found) = RecordFile::open(file).expect("whole");
         ledger.take_over();
-        let log = HandoverLog::new(Some(Arc::clone(&ledger)));
-        let next = Fs::new(self.mount.cluster.clone(), self.mount.fs.options, log);
-        next.inherit(handover::decode_all(found), 1 << 40, false);
+        let log = CheckpointLog::new(Some(Arc::clone(&ledger)));
+        let next = FileSystem::new(self.mount.cluster.clone(), self.mount.fs.options, log);
+        next.inherit(takeover::decode_all(found), 1 << 40, false);
         self.ledger = ledger;
         // A killed process drops nothing.
         std::mem::forget(std::mem::replace(&mut self.mount.fs, next));
@@ -48,10 +48,10 @@ impl Recorded {
 }
 
 #[tokio::test]
-async fn df_answers_although_no_process_after_the_first_has_reached_the_cluster() {
+async fn statfs_cache_survives_takeovers() {
     let mut recorded = Recorded::new();
-    recorded.mount.fs.prepare_df().await;
-    recorded.mount.cluster.go_away();
+    recorded.mount.fs.prime_statfs_cache().await;
+    recorded.mount.cluster.make_unreachable();
     for _ in 0..2 {
         recorded.die();
         let root = recorded
@@ -69,7 +69,7 @@ async fn df_answers_although_no_process_after_the_first_has_reached_the_cluster(
 }
 
 #[tokio::test]
-async fn a_removed_file_that_was_open_for_writing_is_read_in_the_next_process() {
+async fn unlinked_writable_file_is_readable_after_takeover() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let unwritten = mount.file("a", "one").await;
@@ -91,7 +91,7 @@ async fn a_removed_file_that_was_open_for_writing_is_read_in_the_next_process() 
 }
 
 #[tokio::test]
-async fn a_file_opened_before_its_first_publication_is_read_after_its_removal() {
+async fn file_opened_before_first_commit_is_readable_after_unlink() {
     let mut recorded = Recorded::new();
     let mut readers = Vec::new();
     for is_removed_first in [false, true] {
@@ -133,7 +133,7 @@ async fn a_file_opened_before_its_first_publication_is_read_after_its_removal() 
 }
 
 #[tokio::test]
-async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_until_it_locks_the_file()
+async fn pinned_version_survives_takeover_until_lock()
  {
     let mut recorded = Recorded::new();
     let other = Mount::of(&recorded.mount.cluster);
@@ -176,7 +176,7 @@ async fn a_program_that_may_write_goes_on_with_its_version_in_the_next_process_u
 }
 
 #[tokio::test]
-async fn a_program_goes_on_with_its_version_although_names_are_removed() {
+async fn pinned_version_survives_unrelated_unlink() {
     let mut recorded = Recorded::new();
     let other = Mount::of(&recorded.mount.cluster);
     for name in ["x", "y", "z"] {
@@ -225,7 +225,7 @@ async fn a_program_goes_on_with_its_version_although_names_are_removed() {
 }
 
 #[tokio::test]
-async fn who_locks_a_file_reads_the_latest_version_through_all_its_handles() {
+async fn lock_refreshes_all_handles() {
     let mut recorded = Recorded::new();
     let other = Mount::of(&recorded.mount.cluster);
     let ino = recorded.mount.file("f", "old and long").await;
@@ -261,7 +261,7 @@ async fn who_locks_a_file_reads_the_latest_version_through_all_its_handles() {
 }
 
 #[tokio::test]
-async fn a_reader_of_a_removed_file_gets_all_that_was_written() {
+async fn reader_of_unlinked_file_sees_all_writes() {
     for is_published in [false, true] {
         let mount = Mount::new();
         let (ino, writer) = mount.create("t").await;
@@ -278,7 +278,7 @@ async fn a_reader_of_a_removed_file_gets_all_that_was_written() {
 }
 
 #[tokio::test]
-async fn who_has_locked_or_synced_a_file_reads_the_latest_version_also_in_the_next_process() {
+async fn refresh_by_lock_or_fsync_survives_takeover() {
     for is_locked in [true, false] {
         let mut recorded = Recorded::new();
         let other = Mount::of(&recorded.mount.cluster);
@@ -322,7 +322,7 @@ async fn who_has_locked_or_synced_a_file_reads_the_latest_version_also_in_the_ne
 }
 
 #[tokio::test]
-async fn who_appends_goes_on_and_learns_once_of_the_lines_that_were_lost() {
+async fn appender_continues_and_reports_loss_once() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "one ").await;
@@ -363,7 +363,7 @@ async fn who_appends_goes_on_and_learns_once_of_the_lines_that_were_lost() {
 }
 
 #[tokio::test]
-async fn nobody_learns_twice_of_the_same_loss() {
+async fn loss_is_not_reported_twice() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "one ").await;
@@ -401,7 +401,7 @@ async fn nobody_learns_twice_of_the_same_loss() {
 }
 
 #[tokio::test]
-async fn who_appends_to_other_changes_that_were_lost_cannot_go_on() {
+async fn appender_fails_if_other_changes_were_lost() {
     let mut recorded = Recorded::new();
     let mount = &recorded.mount;
     let ino = mount.file("log", "old").await;
@@ -425,7 +425,7 @@ async fn who_appends_to_other_changes_that_were_lost_cannot_go_on() {
 }
 
 #[tokio::test]
-async fn a_write_that_failed_is_not_forgotten_by_the_next_process() {
+async fn write_error_survives_takeover() {
     let mut recorded = Recorded::new();
     let ino = recorded.mount.file("f", "old").await;
     let failed = recorded.mount.open(ino, libc::O_RDWR).await.handle;

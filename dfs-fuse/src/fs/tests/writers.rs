@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use dfs_client::LockRequest;
 use dfs_common::lock::{LockClass, LockMode};
 
-use super::{super::ranges::Allocate, changers::Process, *};
+use super::{super::ranges::FallocateMode, dirty_owners::CallerId, *};
 
 const LOCK: LockRequest = LockRequest {
     class: LockClass::Flock,
@@ -32,7 +32,7 @@ impl Two {
     }
 
     /// Replaces the content of a file through the other mount.
-    async fn publish_there(&self, ino: InodeId, content: &str) {
+    async fn commit_remotely(&self, ino: InodeId, content: &str) {
         self.there.replace(ino, content).await;
     }
 
@@ -65,7 +65,7 @@ impl Two {
     }
 
     /// Checks that a write is refused, and told by each close until the next sync.
-    async fn refuses(&self, ino: InodeId, handle: u64) {
+    async fn rejects(&self, ino: InodeId, handle: u64) {
         let errno =
             |outcome: Result<(), Error>| outcome.expect_err("it has read another version").errno();
         let fs = &self.here.fs;
@@ -75,7 +75,7 @@ impl Two {
         );
         assert_eq!(
             errno(
-                fs.write_at_once(handle, WriteOffset::At(1), b"x")
+                fs.try_write(handle, WriteOffset::At(1), b"x")
                     .await
                     .expect("at once")
             ),
@@ -93,16 +93,16 @@ impl Two {
 }
 
 #[tokio::test]
-async fn who_opens_for_writing_goes_on_from_the_latest_version_whatever_others_have_read() {
+async fn open_for_write_starts_from_latest_version() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
-    two.publish_there(ino, "One\ntwo").await;
+    two.commit_remotely(ino, "One\ntwo").await;
     let appending = two.here.open(ino, WRITE | libc::O_APPEND).await.handle;
     two.append(appending, "\nthree").await;
     two.here.close(appending).await;
     assert_eq!(two.content(), "One\ntwo\nthree");
-    two.publish_there(ino, "12345").await;
+    two.commit_remotely(ino, "12345").await;
     two.here
         .fs
         .setattr(ino, None, Some(4), SetAttr::default())
@@ -114,13 +114,13 @@ async fn who_opens_for_writing_goes_on_from_the_latest_version_whatever_others_h
 }
 
 #[tokio::test]
-async fn what_follows_from_a_version_is_not_written_into_another_one() {
+async fn write_after_stale_read_is_rejected() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     let second = two.here.open(ino, libc::O_RDWR).await.handle;
-    two.refuses(ino, daemon).await;
+    two.rejects(ino, daemon).await;
     assert_eq!(two.content(), "two");
     // It has heard of that, and goes on with the other version.
     assert_eq!(two.here.read(daemon).await, "two");
@@ -136,17 +136,17 @@ async fn what_follows_from_a_version_is_not_written_into_another_one() {
 }
 
 #[tokio::test]
-async fn who_has_read_another_version_can_append_and_replace_everything() {
+async fn append_and_truncate_succeed_after_stale_read() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     let second = two.here.open(ino, WRITE).await.handle;
     two.append(daemon, "+").await;
-    two.refuses(ino, daemon).await;
+    two.rejects(ino, daemon).await;
     assert_eq!(two.content(), "two+");
     assert_eq!(two.here.read(daemon).await, "two+");
-    two.publish_there(ino, "three").await;
+    two.commit_remotely(ino, "three").await;
     two.here.close(two.here.open(ino, WRITE).await.handle).await;
     two.here
         .fs
@@ -160,7 +160,7 @@ async fn who_has_read_another_version_can_append_and_replace_everything() {
 }
 
 #[tokio::test]
-async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
+async fn lock_refreshes_to_latest_version() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
@@ -169,7 +169,7 @@ async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
         .open(two.here.file("g", "1").await, libc::O_RDWR)
         .await
         .handle;
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     two.lock(ino, daemon).await;
     assert_eq!(two.here.read(daemon).await, "two");
     two.here.write(daemon, 0, "T").await;
@@ -184,7 +184,7 @@ async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
         .expect("found")
         .ino;
     assert_eq!(two.here.read(reader).await, "1");
-    two.publish_there(other, "2").await;
+    two.commit_remotely(other, "2").await;
     two.lock(other, reader).await;
     assert_eq!(two.here.read(reader).await, "2");
     two.here.write(reader, 1, "+").await;
@@ -193,7 +193,7 @@ async fn who_takes_a_lock_reads_and_writes_the_latest_version() {
 }
 
 #[tokio::test]
-async fn who_has_lost_a_lock_gets_no_other_one_for_what_it_has_read_under_it() {
+async fn relock_fails_after_stale_read_under_lost_lock() {
     let two = Two::new();
     let written = two.here.file("f", "one").await;
     let only_read = two.here.file("g", "one").await;
@@ -209,7 +209,7 @@ async fn who_has_lost_a_lock_gets_no_other_one_for_what_it_has_read_under_it() {
         two.here.read(handle).await;
         two.here.cluster.end_session();
         two.lock(ino, handle).await;
-        two.publish_there(ino, "two").await;
+        two.commit_remotely(ino, "two").await;
         // A read may replace the writer of the ended session.
         two.here.read(handle).await;
         let refused = two
@@ -228,12 +228,12 @@ async fn who_has_lost_a_lock_gets_no_other_one_for_what_it_has_read_under_it() {
 }
 
 #[tokio::test]
-async fn who_has_read_before_its_first_lock_can_write_whatever_has_ended_since() {
+async fn first_lock_succeeds_after_session_expiry() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let daemon = two.daemon(ino).await;
     two.here.cluster.end_session();
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     two.lock(ino, daemon).await;
     assert_eq!(two.here.read(daemon).await, "two");
     two.here.write(daemon, 0, "T").await;
@@ -242,7 +242,7 @@ async fn who_has_read_before_its_first_lock_can_write_whatever_has_ended_since()
 }
 
 #[tokio::test]
-async fn what_a_killed_process_has_left_does_not_replace_a_later_version() {
+async fn killed_process_data_does_not_replace_later_version() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let survivor = two.here.open(ino, libc::O_RDWR).await.handle;
@@ -258,30 +258,30 @@ async fn what_a_killed_process_has_left_does_not_replace_a_later_version() {
         two.here.fs.release(killed).await;
     };
     killed().await;
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     two.lock(ino, survivor).await;
     assert_eq!(two.here.read(survivor).await, "two");
     two.here
         .fs
-        .publish_locked(survivor)
+        .commit_before_unlock(survivor)
         .await
         .expect("unlocked");
     assert_eq!(two.content(), "two");
     killed().await;
-    two.publish_there(ino, "three").await;
+    two.commit_remotely(ino, "three").await;
     two.here.fs.flush(survivor, NOBODY).await.expect("flush");
     assert_eq!(two.content(), "three");
     // What a living program has written is kept.
     two.append(survivor, "+").await;
     killed().await;
-    two.publish_there(ino, "four").await;
+    two.commit_remotely(ino, "four").await;
     two.lock(ino, survivor).await;
     two.here.close(survivor).await;
     assert_eq!(two.content(), "?hree+");
 }
 
 #[tokio::test]
-async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_locks_the_file() {
+async fn next_lock_holder_does_not_see_killed_process_data() {
     let mount = Mount::new();
     let ino = mount.file("f", "one").await;
     let survivor = mount.open(ino, libc::O_RDWR).await.handle;
@@ -298,9 +298,9 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
             .expect("locked");
     };
     let write = async |handle, owner, text| {
-        mount.fs.note_changer(
+        mount.fs.record_writer(
             handle,
-            Process {
+            CallerId {
                 owner: Some(owner),
                 thread: 0,
             },
@@ -326,7 +326,7 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
         lock(survivor, class, 8).await;
         assert_eq!(mount.read(survivor).await, "one", "{class:?}");
         mount.fs.release(killed).await;
-        mount.fs.publish_locked(survivor).await.expect("unlocked");
+        mount.fs.commit_before_unlock(survivor).await.expect("unlocked");
         assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one"[..]));
     }
     // The parent of a killed process has written through the same handle, without a lock. That is kept.
@@ -349,11 +349,11 @@ async fn what_a_killed_process_has_left_half_done_is_not_there_for_the_next_who_
 }
 
 #[tokio::test]
-async fn a_refused_write_is_told_by_close_and_fsync_even_after_an_unlock_and_another_lock() {
+async fn rejected_write_is_reported_after_relock() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let careless = two.daemon(ino).await;
-    two.publish_there(ino, "two").await;
+    two.commit_remotely(ino, "two").await;
     let second = two.here.open(ino, WRITE).await.handle;
     let errno = |outcome: Result<(), Error>| outcome.expect_err("a write was refused").errno();
     let fs = &two.here.fs;
@@ -361,10 +361,10 @@ async fn a_refused_write_is_told_by_close_and_fsync_even_after_an_unlock_and_ano
         errno(fs.write(careless, WriteOffset::At(1), b"x").await),
         libc::ESTALE
     );
-    fs.publish_locked(careless).await.expect("unlocked");
+    fs.commit_before_unlock(careless).await.expect("unlocked");
     two.lock(ino, careless).await;
     two.here.write(careless, 0, "T").await;
-    fs.publish_locked(careless).await.expect("unlocked");
+    fs.commit_before_unlock(careless).await.expect("unlocked");
     assert_eq!(two.content(), "Two");
     assert_eq!(errno(fs.flush(careless, NOBODY).await), libc::ESTALE);
     assert_eq!(errno(fs.fsync(careless).await), libc::ESTALE);
@@ -373,14 +373,14 @@ async fn a_refused_write_is_told_by_close_and_fsync_even_after_an_unlock_and_ano
 }
 
 #[tokio::test]
-async fn the_first_write_does_not_mix_what_was_read_with_a_later_version() {
+async fn first_write_does_not_mix_versions() {
     let two = Two::new();
     let ino = two.here.file("f", "one").await;
     let reading = two.here.open(ino, libc::O_RDWR).await.handle;
     let blind = two.here.open(ino, libc::O_RDWR).await.handle;
     assert_eq!(two.here.read(reading).await, "one");
-    two.publish_there(ino, "two").await;
-    two.refuses(ino, reading).await;
+    two.commit_remotely(ino, "two").await;
+    two.rejects(ino, reading).await;
     assert_eq!(two.content(), "two");
     assert_eq!(two.here.read(reading).await, "two");
     two.here.write(reading, 0, "T").await;
@@ -391,7 +391,7 @@ async fn the_first_write_does_not_mix_what_was_read_with_a_later_version() {
 }
 
 #[tokio::test]
-async fn the_first_change_after_the_machine_has_slept_is_not_lost() {
+async fn first_write_after_suspend_is_not_lost() {
     let mount = Mount::new();
     let ino = mount.file("log", "").await;
     let daemon = mount.open(ino, WRITE).await.handle;
@@ -404,36 +404,36 @@ async fn the_first_change_after_the_machine_has_slept_is_not_lost() {
     };
     mount.write(daemon, 0, "one").await;
     synced("one").await;
-    mount.cluster.end_session_in_sleep();
+    mount.cluster.end_session_unnoticed();
     assert!(
         mount
             .fs
-            .write_at_once(daemon, WriteOffset::End, b"x")
+            .try_write(daemon, WriteOffset::End, b"x")
             .await
             .is_none(),
         "the cluster has to be asked first"
     );
     mount.write(daemon, 3, "two").await;
     synced("onetwo").await;
-    mount.cluster.end_session_in_sleep();
+    mount.cluster.end_session_unnoticed();
     mount
         .fs
         .setattr(ino, Some(daemon), Some(3), SetAttr::default())
         .await
         .expect("ftruncate");
     synced("one").await;
-    mount.cluster.end_session_in_sleep();
+    mount.cluster.end_session_unnoticed();
     mount.replace(ino, "three").await;
     synced("three").await;
     mount.close(daemon).await;
 }
 
 #[tokio::test]
-async fn what_is_written_while_a_publication_is_answered_belongs_to_the_next_one() {
+async fn write_during_commit_belongs_to_next_commit() {
     let mount = Mount::new();
     let (ino, handle) = mount.create("f").await;
     mount.write(handle, 0, "one").await;
-    let answer = mount.cluster.hold_answer();
+    let answer = mount.cluster.delay_response();
     let writing = async {
         assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"one"[..]));
         mount.write(handle, 3, "two").await;
@@ -444,7 +444,7 @@ async fn what_is_written_while_a_publication_is_answered_belongs_to_the_next_one
     let inode = mount.fs.inodes.get(ino).expect("open");
     let slot = inode.slot().await;
     let left = inode
-        .unpublished(slot.as_ref().expect("a writer"))
+        .uncommitted(slot.as_ref().expect("a writer"))
         .expect("something is left");
     assert!(!left.is_untouched && left.set.mtime.is_some(), "{left:?}");
     drop(slot);
@@ -453,7 +453,7 @@ async fn what_is_written_while_a_publication_is_answered_belongs_to_the_next_one
 }
 
 #[tokio::test]
-async fn thousands_of_files_are_kept_for_their_writers_together() {
+async fn write_leases_are_acquired_concurrently() {
     const FILES: usize = 1000;
     let mount = Mount::new();
     let mut open = Vec::new();
@@ -463,14 +463,14 @@ async fn thousands_of_files_are_kept_for_their_writers_together() {
     }
     mount.fs.unlink(InodeId::ROOT, b"7").await.expect("unlink");
     assert_eq!(mount.cluster.take_log(), vec!["open_writer"; FILES]);
-    assert_eq!(mount.cluster.opened_at_once(), HOLDS_MAX);
+    assert_eq!(mount.cluster.opened_at_once(), LEASE_CONCURRENCY);
     for handle in open {
         mount.close(handle).await;
     }
 }
 
 #[tokio::test]
-async fn what_is_written_and_what_the_cluster_changes_have_times_of_one_clock() {
+async fn write_timestamps_use_cluster_clock() {
     let mount = Mount::new();
     let a = mount.file("a", "").await;
     let b = mount.file("b", "").await;
@@ -503,7 +503,7 @@ async fn fail_to_write(mount: &Mount, handle: u64, place: WriteOffset) {
     mount.cluster.fail_open_writer(None);
 }
 
-async fn tells_failure(mount: &Mount, handle: u64) {
+async fn reports_failure(mount: &Mount, handle: u64) {
     let errno = |outcome: Result<(), Error>| outcome.expect_err("something is missing").errno();
     for _ in 0..2 {
         for place in [WriteOffset::At(4), WriteOffset::End, WriteOffset::Mapped(0)] {
@@ -516,7 +516,7 @@ async fn tells_failure(mount: &Mount, handle: u64) {
             errno(
                 mount
                     .fs
-                    .write_at_once(handle, WriteOffset::End, b"more")
+                    .try_write(handle, WriteOffset::End, b"more")
                     .await
                     .expect("at once")
             ),
@@ -528,7 +528,7 @@ async fn tells_failure(mount: &Mount, handle: u64) {
 }
 
 #[tokio::test]
-async fn a_handle_whose_first_write_has_failed_fails_until_it_is_closed_or_the_file_is_emptied() {
+async fn failed_first_write_is_sticky_until_close_or_truncate() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     for (place, content) in [(WriteOffset::At(0), "old+"), (WriteOffset::At(3), "old++")] {
@@ -537,14 +537,14 @@ async fn a_handle_whose_first_write_has_failed_fails_until_it_is_closed_or_the_f
             mount.open(ino, WRITE).await.handle,
         ];
         fail_to_write(&mount, failed, place).await;
-        tells_failure(&mount, failed).await;
+        reports_failure(&mount, failed).await;
         mount
             .fs
             .write(other, WriteOffset::End, b"+")
             .await
             .expect("nothing is missing here");
         mount.close(other).await;
-        tells_failure(&mount, failed).await;
+        reports_failure(&mount, failed).await;
         assert_eq!(mount.read(failed).await, content);
         mount.fs.release(failed).await;
         assert_eq!(
@@ -561,7 +561,7 @@ async fn a_handle_whose_first_write_has_failed_fails_until_it_is_closed_or_the_f
         .await
         .expect_err("no writer");
     mount.cluster.fail_open_writer(None);
-    tells_failure(&mount, failed).await;
+    reports_failure(&mount, failed).await;
     mount
         .fs
         .resize(ino, Some(failed), 0)
@@ -573,7 +573,7 @@ async fn a_handle_whose_first_write_has_failed_fails_until_it_is_closed_or_the_f
 }
 
 #[tokio::test]
-async fn a_log_goes_on_after_a_failed_append_which_is_told_once_more() {
+async fn failed_append_is_reported_once_and_log_continues() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let log = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
@@ -610,7 +610,7 @@ async fn a_log_goes_on_after_a_failed_append_which_is_told_once_more() {
 }
 
 #[tokio::test]
-async fn a_log_goes_on_after_an_append_before_which_its_mode_could_not_be_checked() {
+async fn log_continues_after_failed_set_id_check() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let log = mount.open(ino, WRITE | libc::O_APPEND).await.handle;
@@ -618,7 +618,7 @@ async fn a_log_goes_on_after_an_append_before_which_its_mode_could_not_be_checke
     mount.cluster.fail_getattr(Some(ErrorCode::TimedOut));
     mount
         .fs
-        .drop_set_id(log, WriteOffset::End)
+        .clear_set_id(log, WriteOffset::End)
         .await
         .expect_err("whether it has such bits is not known");
     mount.cluster.fail_getattr(None);
@@ -641,20 +641,20 @@ async fn a_log_goes_on_after_an_append_before_which_its_mode_could_not_be_checke
 }
 
 #[tokio::test]
-async fn a_lost_page_is_told_to_all_who_may_have_changed_it() {
+async fn failed_writeback_is_reported_to_all_write_handles() {
     let mount = Mount::new();
     let ino = mount.file("f", "old").await;
     let first = mount.open(ino, libc::O_RDWR).await.handle;
     let second = mount.open(ino, libc::O_RDWR).await.handle;
     fail_to_write(&mount, second, WriteOffset::Mapped(0)).await;
-    tells_failure(&mount, first).await;
+    reports_failure(&mount, first).await;
     mount.fs.release(second).await;
     mount.fs.release(first).await;
     assert_eq!(mount.cluster.content("f").as_deref(), Some(&b"old"[..]));
 }
 
 #[tokio::test]
-async fn a_change_that_fails_after_the_session_has_ended_is_told_only_to_who_made_it() {
+async fn write_error_after_session_expiry_is_per_handle() {
     let mount = Mount::new();
     let ino = mount.file("log", "one").await;
     let [daemon, failed] = [
@@ -670,7 +670,7 @@ async fn a_change_that_fails_after_the_session_has_ended_is_told_only_to_who_mad
         .write(daemon, WriteOffset::End, b"three")
         .await
         .expect("it has lost nothing");
-    tells_failure(&mount, failed).await;
+    reports_failure(&mount, failed).await;
     mount.fs.release(failed).await;
     mount.close(daemon).await;
     assert_eq!(
@@ -680,7 +680,7 @@ async fn a_change_that_fails_after_the_session_has_ended_is_told_only_to_who_mad
 }
 
 #[tokio::test]
-async fn what_a_living_program_has_stored_through_a_mapping_is_not_lost_with_a_killed_one() {
+async fn live_mmap_writes_survive_killed_writer() {
     let process = Killed::new();
     for (is_killed_first, has_killed_written) in [(true, false), (true, true), (false, false)] {
         let mount = Mount::new();
@@ -718,7 +718,7 @@ async fn what_a_living_program_has_stored_through_a_mapping_is_not_lost_with_a_k
 }
 
 #[tokio::test]
-async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
+async fn clean_close_does_not_commit_killed_process_data() {
     let mount = Mount::new();
     let process = Killed::new();
     let ino = mount.file("f", "one").await;
@@ -728,7 +728,7 @@ async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
     ];
     mount
         .fs
-        .allocate(idle, 0, 1, Allocate::Extend)
+        .allocate(idle, 0, 1, FallocateMode::Extend)
         .await
         .expect("nothing to do");
     mount.close(idle).await;
@@ -739,7 +739,7 @@ async fn a_harmless_close_does_not_publish_what_a_killed_program_has_left() {
 }
 
 #[tokio::test]
-async fn only_a_removed_file_can_be_synced_without_being_published() {
+async fn fsync_skips_commit_only_for_unlinked_file() {
     for (refusal, outcome) in [
         (ErrorCode::NotFound, Ok(())),
         (ErrorCode::NoWriteLease, Err(libc::ESTALE)),
@@ -747,7 +747,7 @@ async fn only_a_removed_file_can_be_synced_without_being_published() {
         let mount = Mount::new();
         let (_, handle) = mount.create("f").await;
         mount.write(handle, 0, "x").await;
-        mount.cluster.fail_publish(Some(refusal));
+        mount.cluster.fail_commit(Some(refusal));
         assert_eq!(
             mount.fs.fsync(handle).await.map_err(|error| error.errno()),
             outcome
@@ -758,7 +758,7 @@ async fn only_a_removed_file_can_be_synced_without_being_published() {
 #[tokio::test]
 async fn each_failure_of_a_writer_is_counted_once() {
     let mount = Mount::new();
-    let failed = || mount.fs.publications().failed.load(Ordering::Relaxed);
+    let failed = || mount.fs.commit_stats().failed.load(Ordering::Relaxed);
     for count in 1..=2 {
         // Chunks that could not be stored are told by close(2), which then has nothing to publish.
         let (_, handle) = mount.create(&format!("f{count}")).await;
@@ -781,7 +781,7 @@ async fn each_failure_of_a_writer_is_counted_once() {
     }
     let (_, handle) = mount.create("g").await;
     mount.write(handle, 0, "x").await;
-    mount.cluster.fail_publish(Some(ErrorCode::NoSpace));
+    mount.cluster.fail_commit(Some(ErrorCode::NoSpace));
     mount
         .fs
         .fsync(handle)

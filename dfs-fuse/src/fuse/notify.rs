@@ -19,7 +19,7 @@ use dfs_common::{
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
 
-use crate::fs::coherence;
+use crate::fs::cache_lease;
 
 /// `FUSE_NOTIFY_INC_EPOCH` of include/uapi/linux/fuse.h: invalidates all dentries. Since Linux
 /// 6.16; not supported by fuser 0.18.
@@ -32,52 +32,52 @@ const NOTIFY_INVAL_ENTRY: i32 = 3;
 const EXPIRE_ONLY: u32 = 1;
 
 /// Sends notifications over the FUSE device.
-pub(crate) struct Kernel {
+pub(crate) struct KernelNotifier {
     /// The inode that the kernel knows as inode 1.
     root: InodeId,
     notifier: Notifier,
     device: File,
-    below: Below,
+    submounts: SubmountProbe,
 }
 
 /// Interval between scans of other mount namespaces, whose changes the kernel does not announce.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Detects submounts of this mount and bind mounts of its directories.
-struct Below {
+struct SubmountProbe {
     mountpoint: PathBuf,
     /// The open mount table, which can be polled for changes, and the result of the last check.
-    known: Mutex<Option<(File, bool)>>,
+    cached: Mutex<Option<(File, bool)>>,
     /// Result of the last scan of other mount namespaces.
-    is_used_elsewhere: Arc<AtomicBool>,
+    found_in_other_namespace: Arc<AtomicBool>,
 }
 
-impl Below {
+impl SubmountProbe {
     fn new(mountpoint: PathBuf) -> Self {
-        let is_used_elsewhere = Arc::default();
+        let found_in_other_namespace = Arc::default();
         let place = mountpoint.clone();
-        let found = Arc::downgrade(&is_used_elsewhere);
+        let found = Arc::downgrade(&found_in_other_namespace);
         // The scan is slow with many containers, so it must not run on the request path.
         let watching = std::thread::Builder::new()
             .name("mounts".into())
-            .spawn(move || watch_others(&place, &found));
+            .spawn(move || scan_other_namespaces(&place, &found));
         if let Err(error) = watching {
             tracing::warn!(%error, "cannot start the mount namespace scan; submounts in containers will not be \
              detected");
         }
         Self {
             mountpoint,
-            known: Mutex::new(None),
-            is_used_elsewhere,
+            cached: Mutex::new(None),
+            found_in_other_namespace,
         }
     }
 
-    fn look(&self) -> bool {
-        self.is_used_elsewhere.load(Ordering::Relaxed) || self.look_here()
+    fn has_submounts(&self) -> bool {
+        self.found_in_other_namespace.load(Ordering::Relaxed) || self.check_own_namespace()
     }
 
-    fn look_here(&self) -> bool {
-        let mut known = self.known.lock();
+    fn check_own_namespace(&self) -> bool {
+        let mut known = self.cached.lock();
         if let Some((table, found)) = &*known
             && !has_changed(table)
         {
@@ -111,7 +111,7 @@ fn device_at(mounts: &[Mount], mountpoint: &Path) -> Option<(u32, u32)> {
 }
 
 /// Scans other mount namespaces until `found` is dropped.
-fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
+fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
     while let Some(found) = found.upgrade() {
         let device = mount_table::read()
             .ok()
@@ -122,12 +122,12 @@ fn watch_others(mountpoint: &Path, found: &Weak<AtomicBool>) {
         };
         found.store(device.is_some_and(depends), Ordering::Relaxed);
         drop(found);
-        std::thread::sleep(LOOK_INTERVAL);
+        std::thread::sleep(SCAN_INTERVAL);
     }
 }
 
 /// Whether the kernel version supports `FUSE_NOTIFY_INC_EPOCH`.
-fn knows_epochs() -> bool {
+fn supports_epochs() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
@@ -137,17 +137,17 @@ fn knows_epochs() -> bool {
 
 /// Whether the mount table changed since it was opened or last polled.
 fn has_changed(table: &File) -> bool {
-    let mut asked = libc::pollfd {
+    let mut poll = libc::pollfd {
         fd: table.as_raw_fd(),
         events: libc::POLLPRI,
         revents: 0,
     };
     // SAFETY: the pointer is to one valid entry, and the call does not wait.
-    let found = unsafe { libc::poll(&raw mut asked, 1, 0) };
+    let found = unsafe { libc::poll(&raw mut poll, 1, 0) };
     found != 0
 }
 
-impl Kernel {
+impl KernelNotifier {
     pub(crate) fn new(
         root: InodeId,
         notifier: Notifier,
@@ -158,7 +158,7 @@ impl Kernel {
             root,
             notifier,
             device: device.into(),
-            below: Below::new(mountpoint),
+            submounts: SubmountProbe::new(mountpoint),
         }
     }
 
@@ -194,49 +194,49 @@ fn expire(parent: INodeNo, name: &[u8]) -> Vec<u8> {
     notification(NOTIFY_INVAL_ENTRY, &body)
 }
 
-fn say(what: &str, ino: InodeId, outcome: io::Result<()>) {
+fn log_failure(what: &str, ino: InodeId, outcome: io::Result<()>) {
     if let Err(error) = outcome {
         tracing::debug!(ino = ino.0, %error, "cannot invalidate {what} in the kernel cache");
     }
 }
 
-impl coherence::Kernel for Kernel {
-    fn forget_attr(&self, ino: InodeId) {
-        say(
+impl cache_lease::KernelCache for KernelNotifier {
+    fn invalidate_attr(&self, ino: InodeId) {
+        log_failure(
             "attributes",
             ino,
             self.notifier.inval_inode(self.number(ino), -1, 0),
         );
     }
 
-    fn forget_bytes(&self, ino: InodeId, offset: u64) {
+    fn invalidate_data(&self, ino: InodeId, offset: u64) {
         let offset = i64::try_from(offset).expect("files are shorter than 2^63 bytes");
-        say(
+        log_failure(
             "file data",
             ino,
             self.notifier.inval_inode(self.number(ino), offset, 0),
         );
     }
 
-    fn lengthen(&self, ino: InodeId, size: u64, last: u8) {
+    fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
         // The kernel derives the size from the byte that it has to store.
-        say(
+        log_failure(
             "the file size",
             ino,
             self.notifier.store(self.number(ino), size - 1, &[last]),
         );
     }
 
-    fn forget_listing(&self, dir: InodeId) {
+    fn invalidate_listing(&self, dir: InodeId) {
         // Drops all pages of the directory, which contain the listing.
-        say(
+        log_failure(
             "a directory listing",
             dir,
             self.notifier.inval_inode(self.number(dir), 0, 0),
         );
     }
 
-    fn forget_entry(&self, parent: InodeId, name: &[u8]) {
+    fn invalidate_entry(&self, parent: InodeId, name: &[u8]) {
         let written = (&self.device).write(&expire(self.number(parent), name));
         // ENOENT is normal: most names are not cached.
         let is_unknown = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
@@ -247,18 +247,18 @@ impl coherence::Kernel for Kernel {
                 Err(error)
             }
         });
-        say("a dentry", parent, outcome);
+        log_failure("a dentry", parent, outcome);
     }
 
-    fn is_built_on(&self) -> bool {
-        self.below.look()
+    fn has_submounts(&self) -> bool {
+        self.submounts.has_submounts()
     }
 
-    fn forget_all_entries(&self) -> bool {
+    fn invalidate_all_entries(&self) -> bool {
         // A new epoch would drop the dentries and detach submounts. They expire within a minute
         // anyway.
-        if self.below.look() {
-            return knows_epochs();
+        if self.submounts.has_submounts() {
+            return supports_epochs();
         }
         let written = (&self.device).write(&notification(NOTIFY_INC_EPOCH, &[]));
         written

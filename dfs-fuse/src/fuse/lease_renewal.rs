@@ -13,64 +13,64 @@ use tokio::{
     time::{sleep, timeout_at},
 };
 
-use crate::fs::Fs;
+use crate::fs::FileSystem;
 
 /// Maximum duration of one long poll. Several polls fit into one lease.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// Number of polls per lease, if the lease is short.
-const WAITS_PER_BOUND: u32 = 4;
+const POLLS_PER_LEASE: u32 = 4;
 /// Delay after a failed poll.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Renews the cache lease of `fs` until `fs` is dropped.
-pub(crate) async fn keep(fs: Weak<Fs<Client>>, dfs: Client) {
+pub(crate) async fn renew_lease(fs: Weak<FileSystem<Client>>, dfs: Client) {
     let mut cursor = WatchCursor::default();
-    let mut forgetting = None;
+    let mut invalidation = None;
     let mut is_urgent = false;
     loop {
         let Some(fs) = fs.upgrade() else { return };
-        let bound = fs.coherence().bound();
+        let attr_timeout = fs.cache().attr_timeout();
         let until = fs
-            .coherence()
+            .cache()
             .leased_until()
-            .unwrap_or_else(|| Instant::now() + bound.max(RETRY_PAUSE));
-        let own = fs.coherence().is_in_doubt();
-        fs.coherence().forget_again(Instant::now());
+            .unwrap_or_else(|| Instant::now() + attr_timeout.max(RETRY_DELAY));
+        let include_own = fs.cache().watches_own_changes();
+        fs.cache().repeat_invalidations(Instant::now());
         let wait = if is_urgent {
             Duration::ZERO
         } else {
-            WAIT_MAX.min(bound / WAITS_PER_BOUND)
+            WAIT_MAX.min(attr_timeout / POLLS_PER_LEASE)
         };
         // The timeout also covers opening a session.
-        let answer = tokio::select! {
-            () = fs.coherence().urged(), if !is_urgent => {
+        let response = tokio::select! {
+            () = fs.cache().poll_requested(), if !is_urgent => {
                 is_urgent = true;
                 continue;
             }
-            answer = timeout_at(until.into(), dfs.watch(&mut cursor, own, wait, until)) => answer,
+            response = timeout_at(until.into(), dfs.watch(&mut cursor, include_own, wait, until)) => response,
         };
         is_urgent = false;
-        match answer {
+        match response {
             Ok(Ok(changes)) => {
-                if !own && fs.coherence().is_in_doubt() {
+                if !include_own && fs.cache().watches_own_changes() {
                     // An operation with an unknown outcome ended during the poll, so the response
                     // lacks this mount's own changes.
-                    fs.doubt();
+                    fs.invalidate_all();
                 }
-                take(&fs, changes, until, &mut forgetting).await;
+                apply_changes(&fs, changes, until, &mut invalidation).await;
             }
-            Ok(Err(error)) if Instant::now() >= until => lose(&fs, &error.to_string()),
-            Err(_) => lose(&fs, "no metadata leader responded in time"),
+            Ok(Err(error)) if Instant::now() >= until => expire_lease(&fs, &error.to_string()),
+            Err(_) => expire_lease(&fs, "no metadata leader responded in time"),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot poll the change feed");
-                sleep(RETRY_PAUSE.min(until.saturating_duration_since(Instant::now()))).await;
+                sleep(RETRY_DELAY.min(until.saturating_duration_since(Instant::now()))).await;
             }
         }
     }
 }
 
-fn lose(fs: &Fs<Client>, why: &str) {
-    if fs.lose_lease() {
+fn expire_lease(fs: &FileSystem<Client>, why: &str) {
+    if fs.expire_lease() {
         tracing::info!(
             why,
             "cache lease lost; invalidated the kernel's caches"
@@ -78,37 +78,37 @@ fn lose(fs: &Fs<Client>, why: &str) {
     }
 }
 
-async fn take(
-    fs: &Arc<Fs<Client>>,
+async fn apply_changes(
+    fs: &Arc<FileSystem<Client>>,
     changes: ChangeSet,
     until: Instant,
-    forgetting: &mut Option<JoinHandle<()>>,
+    invalidation: &mut Option<JoinHandle<()>>,
 ) {
     if changes.is_reset {
-        lose(
+        expire_lease(
             fs,
             "the metadata leader reset the change feed",
         );
     }
-    fs.coherence().attrs_changed(&changes.inodes);
+    fs.cache().attrs_changed(&changes.inodes);
     let dirs: Vec<InodeId> = changes.entries.iter().map(|(dir, _)| *dir).collect();
     dirs.into_iter()
-        .for_each(|dir| fs.coherence().changed_here(dir));
+        .for_each(|dir| fs.cache().record_local_change(dir));
     changes
         .entries
         .iter()
-        .for_each(|(dir, name)| fs.unsee(*dir, name));
+        .for_each(|(dir, name)| fs.evict_entry(*dir, name));
     let entries = fs
-        .coherence()
-        .with_settling(changes.entries, Instant::now());
-    if !entries.is_empty() && !forget(fs, entries, until, forgetting).await {
-        lose(
+        .cache()
+        .entries_to_invalidate(changes.entries, Instant::now());
+    if !entries.is_empty() && !invalidate_entries(fs, entries, until, invalidation).await {
+        expire_lease(
             fs,
             "dentry invalidation is blocked by a busy directory",
         );
     }
     if let Some(as_of) = changes.as_of
-        && fs.coherence().renew(as_of)
+        && fs.cache().renew(as_of)
     {
         tracing::info!(
             "cache lease acquired"
@@ -118,21 +118,21 @@ async fn take(
 
 /// Invalidates dentries on a blocking thread, because the kernel waits for operations in their
 /// directories. Returns whether this finished before the lease expired.
-async fn forget(
-    fs: &Arc<Fs<Client>>,
+async fn invalidate_entries(
+    fs: &Arc<FileSystem<Client>>,
     entries: Vec<(InodeId, Vec<u8>)>,
     until: Instant,
-    forgetting: &mut Option<JoinHandle<()>>,
+    invalidation: &mut Option<JoinHandle<()>>,
 ) -> bool {
     // The previous invalidation is still blocked, so this one would block too.
-    if forgetting.as_ref().is_some_and(|task| !task.is_finished()) {
+    if invalidation.as_ref().is_some_and(|task| !task.is_finished()) {
         return false;
     }
     let fs = Arc::clone(fs);
     let mut task = tokio::task::spawn_blocking(move || {
-        fs.coherence().forget_entries(&entries);
+        fs.cache().invalidate_entries(&entries);
     });
     let is_done = timeout_at(until.into(), &mut task).await.is_ok();
-    *forgetting = (!is_done).then_some(task);
+    *invalidation = (!is_done).then_some(task);
     is_done
 }

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 #[derive(Default)]
-pub(super) struct Authors {
+pub(super) struct DirtyOwners {
     /// Whether the last flush came from a process that was killed. Its changes must not be published when the handle is
     /// closed.
     was_killed: bool,
@@ -16,17 +16,17 @@ pub(super) struct Authors {
     /// flush. A program may close its descriptor before it stores.
     stored: HashSet<u64>,
     /// Whether such a handle was closed, but not by a killed process.
-    is_left_by_living: bool,
+    has_live_mmap_writer: bool,
 }
 
-impl Authors {
+impl DirtyOwners {
     pub(super) fn was_killed(&self) -> bool {
         self.was_killed
     }
 
     /// Whether only killed processes have left changes. Those who still have the file open may have made others.
     pub(super) fn has_only_killed(&self) -> bool {
-        self.was_killed && !self.is_left_by_living
+        self.was_killed && !self.has_live_mmap_writer
     }
 
     /// Whether only killed processes have left changes, and nobody who still has the file open has made any.
@@ -55,7 +55,7 @@ impl Authors {
     }
 
     /// What was changed through `handles` was left by a killed process, although they are still open.
-    pub(super) fn leave_changes(&mut self, handles: &[u64]) {
+    pub(super) fn abandon_changes(&mut self, handles: &[u64]) {
         self.changed_by.retain(|handle| !handles.contains(handle));
     }
 
@@ -63,7 +63,7 @@ impl Authors {
     pub(super) fn forget_handle(&mut self, handle: u64, is_changed: bool) {
         self.changed_by.remove(&handle);
         let has_stored = self.stored.remove(&handle);
-        self.is_left_by_living |= has_stored && is_changed && !self.killed.contains(&handle);
+        self.has_live_mmap_writer |= has_stored && is_changed && !self.killed.contains(&handle);
     }
 
     /// The content is no longer only what a killed process has left.
@@ -72,8 +72,8 @@ impl Authors {
     }
 
     /// The file was emptied by a program that opened it.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn reset_empty(&mut self) {
         self.was_killed = false;
-        self.is_left_by_living = false;
+        self.has_live_mmap_writer = false;
     }
 }

@@ -21,7 +21,7 @@ use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
 
 use super::operation::Operation;
 use crate::fs::{
-    caller::{self, Pending},
+    procfs::{self, PendingSignal},
     error::Error,
 };
 
@@ -39,7 +39,7 @@ const RESENT_BIT: u64 = 1 << 63;
 
 /// Identifies a request and its caller.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct RequestContext {
     pub(super) operation: Operation,
     pub(super) ino: INodeNo,
     /// The calling thread; 0 if unknown.
@@ -48,7 +48,7 @@ pub(crate) struct Asked {
     pub(super) is_resent: bool,
 }
 
-impl Asked {
+impl RequestContext {
     pub(super) fn new(operation: Operation, ino: INodeNo, req: &Request) -> Self {
         Self {
             operation,
@@ -59,10 +59,10 @@ impl Asked {
     }
 
     /// The timeout of the request, given the deadline of one RPC.
-    pub(super) fn time_limit(&self, call_deadline: Duration) -> Duration {
+    pub(super) fn timeout(&self, call_deadline: Duration) -> Duration {
         if self.operation == Operation::SetlkWait {
             NO_DEADLINE
-        } else if self.operation.moves_chunks() {
+        } else if self.operation.transfers_data() {
             call_deadline * TRANSFER_TIME_FACTOR
         } else {
             call_deadline + CLIENT_GRACE
@@ -72,7 +72,7 @@ impl Asked {
 
 /// Why a request was cancelled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ending {
+pub(super) enum CancelReason {
     /// The caller was killed.
     Killed,
     /// The caller received a signal while waiting for a lock.
@@ -81,25 +81,25 @@ pub(super) enum Ending {
     Aborted,
 }
 
-impl Ending {
+impl CancelReason {
     pub(super) fn error(self) -> Error {
         match self {
-            Self::Killed => Error::refused(libc::EINTR, "the calling process was killed"),
-            Self::Interrupted => Error::refused(libc::EINTR, "interrupted by a signal"),
-            Self::Aborted => Error::refused(libc::EIO, "aborted by an administrator"),
+            Self::Killed => Error::rejected(libc::EINTR, "the calling process was killed"),
+            Self::Interrupted => Error::rejected(libc::EINTR, "interrupted by a signal"),
+            Self::Aborted => Error::rejected(libc::EIO, "aborted by an administrator"),
         }
     }
 }
 
-struct Flight {
-    asked: Asked,
-    begun: Instant,
-    end: oneshot::Sender<Ending>,
+struct InflightRequest {
+    request: RequestContext,
+    started: Instant,
+    cancel: oneshot::Sender<CancelReason>,
 }
 
 /// A blocked request, as shown in the status report.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct BlockedRequest {
     pub(crate) operation: &'static str,
     pub(crate) ino: u64,
     pub(crate) pid: u32,
@@ -109,55 +109,55 @@ pub(crate) struct Waiting {
 
 /// All blocked requests.
 #[derive(Default)]
-pub(crate) struct Flights {
+pub(crate) struct InflightRequests {
     next: AtomicU64,
-    table: Mutex<BTreeMap<u64, Flight>>,
+    table: Mutex<BTreeMap<u64, InflightRequest>>,
 }
 
 /// Registration of one request in [`InflightRequests`]; dropping it unregisters the request.
-pub(super) struct FlightGuard {
-    flights: Arc<Flights>,
+pub(super) struct InflightGuard {
+    inflight: Arc<InflightRequests>,
     number: u64,
-    ending: oneshot::Receiver<Ending>,
+    cancelled: oneshot::Receiver<CancelReason>,
 }
 
-impl FlightGuard {
+impl InflightGuard {
     /// Waits until the request is cancelled.
-    pub(super) async fn ended(&mut self) -> Ending {
+    pub(super) async fn cancelled(&mut self) -> CancelReason {
         // The sender is dropped without a message only after this guard was dropped.
-        (&mut self.ending).await.unwrap_or(Ending::Aborted)
+        (&mut self.cancelled).await.unwrap_or(CancelReason::Aborted)
     }
 }
 
-impl Drop for FlightGuard {
+impl Drop for InflightGuard {
     fn drop(&mut self) {
-        self.flights.table.lock().remove(&self.number);
+        self.inflight.table.lock().remove(&self.number);
     }
 }
 
-impl Flights {
-    pub(super) fn begin(self: &Arc<Self>, asked: Asked) -> FlightGuard {
+impl InflightRequests {
+    pub(super) fn register(self: &Arc<Self>, request: RequestContext) -> InflightGuard {
         let (end, ending) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         self.table.lock().insert(
             number,
-            Flight {
-                asked,
-                begun: Instant::now(),
-                end,
+            InflightRequest {
+                request,
+                started: Instant::now(),
+                cancel: end,
             },
         );
-        FlightGuard {
-            flights: Arc::clone(self),
+        InflightGuard {
+            inflight: Arc::clone(self),
             number,
-            ending,
+            cancelled: ending,
         }
     }
 
-    fn end(&self, number: u64, why: Ending) {
-        if let Some(flight) = self.table.lock().remove(&number) {
+    fn cancel(&self, number: u64, why: CancelReason) {
+        if let Some(entry) = self.table.lock().remove(&number) {
             // Fails if the request has just completed.
-            let _ = flight.end.send(why);
+            let _ = entry.cancel.send(why);
         }
     }
 
@@ -165,61 +165,61 @@ impl Flights {
     pub(crate) fn abort(&self) -> usize {
         let all = std::mem::take(&mut *self.table.lock());
         let count = all.len();
-        for flight in all.into_values() {
-            let _ = flight.end.send(Ending::Aborted);
+        for entry in all.into_values() {
+            let _ = entry.cancel.send(CancelReason::Aborted);
         }
         count
     }
 
     /// The blocked requests, oldest first.
-    pub(crate) fn waiting(&self) -> Vec<Waiting> {
+    pub(crate) fn blocked(&self) -> Vec<BlockedRequest> {
         let table = self.table.lock();
-        let list = table.values().map(|Flight { asked, begun, .. }| Waiting {
-            operation: asked.operation.name(),
-            ino: asked.ino.0,
-            pid: asked.pid,
+        let list = table.values().map(|InflightRequest { request, started: begun, .. }| BlockedRequest {
+            operation: request.operation.name(),
+            ino: request.ino.0,
+            pid: request.pid,
             age: begun.elapsed(),
-            waits_for_lock: asked.operation == Operation::SetlkWait,
+            waits_for_lock: request.operation == Operation::SetlkWait,
         });
         list.collect()
     }
 
-    fn suspects(&self) -> Vec<(u64, Asked)> {
+    fn long_blocked(&self) -> Vec<(u64, RequestContext)> {
         let table = self.table.lock();
         let old = table
             .iter()
-            .filter(|(_, flight)| flight.asked.pid != 0 && flight.begun.elapsed() >= POLL_INTERVAL);
-        old.map(|(number, flight)| (*number, flight.asked))
+            .filter(|(_, entry)| entry.request.pid != 0 && entry.started.elapsed() >= POLL_INTERVAL);
+        old.map(|(number, entry)| (*number, entry.request))
             .collect()
     }
 }
 
 /// Cancels the requests of killed processes, until `inflight` is dropped.
-pub(crate) async fn watch(flights: Weak<Flights>) {
+pub(crate) async fn cancel_on_signal(inflight: Weak<InflightRequests>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let Some(flights) = flights.upgrade() else {
+        let Some(inflight) = inflight.upgrade() else {
             return;
         };
-        let suspects = flights.suspects();
-        if suspects.is_empty() {
+        let long_blocked = inflight.long_blocked();
+        if long_blocked.is_empty() {
             continue;
         }
-        let look = spawn_blocking(move || {
-            let doomed = suspects.into_iter().filter_map(|(number, asked)| {
-                match caller::pending(asked.pid) {
-                    Pending::Kill => Some((number, Ending::Killed)),
-                    Pending::Signal if asked.operation == Operation::SetlkWait => {
-                        Some((number, Ending::Interrupted))
+        let scan = spawn_blocking(move || {
+            let to_cancel = long_blocked.into_iter().filter_map(|(number, request)| {
+                match procfs::pending_signal(request.pid) {
+                    PendingSignal::Kill => Some((number, CancelReason::Killed)),
+                    PendingSignal::Signal if request.operation == Operation::SetlkWait => {
+                        Some((number, CancelReason::Interrupted))
                     }
-                    Pending::Signal | Pending::Nothing => None,
+                    PendingSignal::Signal | PendingSignal::Nothing => None,
                 }
             });
-            doomed.collect::<Vec<_>>()
+            to_cancel.collect::<Vec<_>>()
         });
-        let Ok(doomed) = look.await else { return };
-        doomed
+        let Ok(to_cancel) = scan.await else { return };
+        to_cancel
             .into_iter()
-            .for_each(|(number, why)| flights.end(number, why));
+            .for_each(|(number, why)| inflight.cancel(number, why));
     }
 }

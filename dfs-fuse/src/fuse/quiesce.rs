@@ -17,64 +17,64 @@ use tokio::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Gate {
-    inside: AtomicUsize,
-    left: Notify,
-    is_shut: watch::Sender<bool>,
+pub(crate) struct QuiesceGate {
+    active: AtomicUsize,
+    idle: Notify,
+    is_closed: watch::Sender<bool>,
 }
 
 /// Counts a request as active until dropped.
 #[derive(Debug)]
-pub(super) struct Inside(Arc<Gate>);
+pub(super) struct QuiesceGuard(Arc<QuiesceGate>);
 
-impl Drop for Inside {
+impl Drop for QuiesceGuard {
     fn drop(&mut self) {
-        if self.0.inside.fetch_sub(1, Ordering::SeqCst) == 1 && *self.0.is_shut.borrow() {
-            self.0.left.notify_one();
+        if self.0.active.fetch_sub(1, Ordering::SeqCst) == 1 && *self.0.is_closed.borrow() {
+            self.0.idle.notify_one();
         }
     }
 }
 
-impl Default for Gate {
+impl Default for QuiesceGate {
     fn default() -> Self {
         Self {
-            inside: AtomicUsize::new(0),
-            left: Notify::new(),
-            is_shut: watch::Sender::new(false),
+            active: AtomicUsize::new(0),
+            idle: Notify::new(),
+            is_closed: watch::Sender::new(false),
         }
     }
 }
 
-impl Gate {
+impl QuiesceGate {
     /// Enters if the gate is open.
-    pub(super) fn try_enter(self: &Arc<Self>) -> Option<Inside> {
+    pub(super) fn try_enter(self: &Arc<Self>) -> Option<QuiesceGuard> {
         // Increment before checking, so that a concurrent `close` waits for this request.
-        self.inside.fetch_add(1, Ordering::SeqCst);
-        let inside = Inside(Arc::clone(self));
-        (!*self.is_shut.borrow()).then_some(inside)
+        self.active.fetch_add(1, Ordering::SeqCst);
+        let guard = QuiesceGuard(Arc::clone(self));
+        (!*self.is_closed.borrow()).then_some(guard)
     }
 
     /// Waits until the gate is open, and enters.
-    pub(super) async fn enter(self: &Arc<Self>) -> Inside {
+    pub(super) async fn enter(self: &Arc<Self>) -> QuiesceGuard {
         loop {
-            if let Some(inside) = self.try_enter() {
-                return inside;
+            if let Some(guard) = self.try_enter() {
+                return guard;
             }
             // The sender lives in `self`, so this returns only when the gate opens.
-            let _ = self.is_shut.subscribe().wait_for(|is_shut| !is_shut).await;
+            let _ = self.is_closed.subscribe().wait_for(|is_closed| !is_closed).await;
         }
     }
 
     /// Closes the gate and waits for active requests to finish. On timeout, reopens the gate and
     /// returns `false`.
-    pub(crate) async fn shut(&self, patience: Duration) -> bool {
-        self.is_shut.send_replace(true);
+    pub(crate) async fn close(&self, limit: Duration) -> bool {
+        self.is_closed.send_replace(true);
         let empty = async {
-            while self.inside.load(Ordering::SeqCst) > 0 {
-                self.left.notified().await;
+            while self.active.load(Ordering::SeqCst) > 0 {
+                self.idle.notified().await;
             }
         };
-        let is_empty = timeout(patience, empty).await.is_ok();
+        let is_empty = timeout(limit, empty).await.is_ok();
         if !is_empty {
             self.open();
         }
@@ -82,7 +82,7 @@ impl Gate {
     }
 
     pub(crate) fn open(&self) {
-        self.is_shut.send_replace(false);
+        self.is_closed.send_replace(false);
     }
 }
 
@@ -91,23 +91,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_shut_gate_waits_for_those_inside_and_keeps_others_out() {
-        let gate = Arc::new(Gate::default());
-        let inside = gate.enter().await;
+    async fn closed_gate_drains_active_and_blocks_new_requests() {
+        let gate = Arc::new(QuiesceGate::default());
+        let guard = gate.enter().await;
         assert!(
-            !gate.shut(Duration::from_millis(10)).await,
+            !gate.close(Duration::from_millis(10)).await,
             "a request is active"
         );
         let other = gate.try_enter().expect("open again");
-        let shutting = tokio::spawn({
+        let closing = tokio::spawn({
             let gate = Arc::clone(&gate);
-            async move { gate.shut(Duration::from_secs(60)).await }
+            async move { gate.close(Duration::from_secs(60)).await }
         });
         while gate.try_enter().is_some() {
             tokio::task::yield_now().await;
         }
-        drop((inside, other));
-        assert!(shutting.await.expect("no panic"));
+        drop((guard, other));
+        assert!(closing.await.expect("no panic"));
         let waiting = tokio::spawn({
             let gate = Arc::clone(&gate);
             async move { drop(gate.enter().await) }

@@ -19,7 +19,7 @@ const OWNERS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// How a read handle uses the page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Caching {
+pub(crate) enum CacheMode {
     /// Use the cache and keep its pages.
     Keep,
     /// Use the cache after the kernel has dropped its pages.
@@ -30,40 +30,40 @@ pub(crate) enum Caching {
 
 /// The known state of the kernel's page cache.
 #[derive(Debug)]
-pub(crate) struct Pages {
+pub(crate) struct PageCacheTracker {
     /// The version of the open cached handles, and their number.
     open: HashMap<InodeId, (FileId, usize)>,
     /// The version whose pages the kernel may have cached.
     owner: LruCache<InodeId, FileId>,
     /// The version whose size was last reported to the kernel. Replies may be reordered, but the
     /// kernel ignores attributes requested before its current ones.
-    told: LruCache<InodeId, FileId>,
+    reported: LruCache<InodeId, FileId>,
     /// The kernel's size for inodes with cached handles.
     sizes: HashMap<InodeId, u64>,
 }
 
-impl Pages {
+impl PageCacheTracker {
     pub(crate) fn new() -> Self {
         Self {
             open: HashMap::new(),
             owner: LruCache::new(OWNERS_MAX),
-            told: LruCache::new(OWNERS_MAX),
+            reported: LruCache::new(OWNERS_MAX),
             sizes: HashMap::new(),
         }
     }
 
     /// Adds a read handle of `version`. Unless the result is [`CacheMode::Bypass`], it must be
     /// removed with [`PageCacheTracker::close`].
-    pub(crate) fn open(&mut self, ino: InodeId, version: FileId) -> Caching {
+    pub(crate) fn open(&mut self, ino: InodeId, version: FileId) -> CacheMode {
         let (current, count) = self.open.entry(ino).or_insert((version, 0));
         if *current != version {
-            return Caching::Bypass;
+            return CacheMode::Bypass;
         }
         *count += 1;
         if self.owner.get(&ino) == Some(&version) {
-            Caching::Keep
+            CacheMode::Keep
         } else {
-            Caching::Fresh
+            CacheMode::Fresh
         }
     }
 
@@ -103,42 +103,42 @@ impl Pages {
     }
 
     /// Whether there are cached handles.
-    pub(crate) fn is_read(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_cached_handles(&self, ino: InodeId) -> bool {
         self.open.contains_key(&ino)
     }
 
     /// The kernel's size for an inode with cached handles, where its last cached page ends.
     /// Defaults to `size` until [`PageCacheTracker::set_size`] is called.
     pub(crate) fn size(&mut self, ino: InodeId, size: u64) -> Option<u64> {
-        self.is_read(ino)
+        self.has_cached_handles(ino)
             .then(|| *self.sizes.entry(ino).or_insert(size))
     }
 
     /// Records the kernel's new size.
     pub(crate) fn set_size(&mut self, ino: InodeId, size: u64) {
-        if self.is_read(ino) {
+        if self.has_cached_handles(ino) {
             self.sizes.insert(ino, size);
         }
     }
 
     /// Records that a write handle may put uncommitted data into the cache through a memory
     /// mapping.
-    pub(crate) fn soil(&mut self, ino: InodeId) {
+    pub(crate) fn mark_stale(&mut self, ino: InodeId) {
         self.owner.pop(&ino);
     }
 
     /// Records that the size of `version` is reported to the kernel; `None` for a size that matches
     /// no committed version.
-    pub(crate) fn tell(&mut self, ino: InodeId, version: Option<FileId>) {
+    pub(crate) fn record_size_version(&mut self, ino: InodeId, version: Option<FileId>) {
         match version {
-            Some(version) => drop(self.told.put(ino, version)),
-            None => drop(self.told.pop(&ino)),
+            Some(version) => drop(self.reported.put(ino, version)),
+            None => drop(self.reported.pop(&ino)),
         }
     }
 
     /// Whether the size last reported to the kernel is that of `version`.
-    pub(crate) fn is_told(&self, ino: InodeId, version: FileId) -> bool {
-        self.told.peek(&ino) == Some(&version)
+    pub(crate) fn is_size_current(&self, ino: InodeId, version: FileId) -> bool {
+        self.reported.peek(&ino) == Some(&version)
     }
 
     /// Whether there are cached handles of a version other than `current`. Attributes must not be
@@ -159,48 +159,48 @@ mod tests {
     const TWO: FileId = FileId([2; 16]);
 
     #[test]
-    fn pages_are_kept_only_once_the_kernel_has_read_through_a_handle() {
-        let mut pages = Pages::new();
-        assert_eq!(pages.open(INO, ONE), Caching::Fresh);
+    fn cache_is_kept_only_after_first_read() {
+        let mut pages = PageCacheTracker::new();
+        assert_eq!(pages.open(INO, ONE), CacheMode::Fresh);
         assert_eq!(
             pages.open(INO, ONE),
-            Caching::Fresh,
+            CacheMode::Fresh,
             "the first invalidation may still be in progress"
         );
         pages.confirm(INO, ONE);
-        assert_eq!(pages.open(INO, ONE), Caching::Keep);
+        assert_eq!(pages.open(INO, ONE), CacheMode::Keep);
         for _ in 0..3 {
             pages.close(INO, ONE);
         }
-        assert_eq!(pages.open(INO, ONE), Caching::Keep, "pages outlive handles");
+        assert_eq!(pages.open(INO, ONE), CacheMode::Keep, "pages outlive handles");
     }
 
     #[test]
-    fn another_version_bypasses_while_the_first_is_open_and_drops_it_afterwards() {
-        let mut pages = Pages::new();
+    fn other_version_bypasses_then_invalidates() {
+        let mut pages = PageCacheTracker::new();
         pages.open(INO, ONE);
         pages.confirm(INO, ONE);
-        assert_eq!(pages.open(INO, TWO), Caching::Bypass);
+        assert_eq!(pages.open(INO, TWO), CacheMode::Bypass);
         assert!(pages.is_mixed(INO, Some(TWO)) && !pages.is_mixed(INO, Some(ONE)));
         pages.close(INO, ONE);
-        assert_eq!(pages.open(INO, TWO), Caching::Fresh);
+        assert_eq!(pages.open(INO, TWO), CacheMode::Fresh);
         pages.confirm(INO, ONE);
         assert_eq!(
             pages.open(INO, TWO),
-            Caching::Fresh,
+            CacheMode::Fresh,
             "a late confirmation of the old version does not count"
         );
     }
 
     #[test]
-    fn readers_that_go_on_with_another_version_own_the_pages_of_that_one() {
-        let mut pages = Pages::new();
+    fn following_readers_move_cache_to_new_version() {
+        let mut pages = PageCacheTracker::new();
         pages.open(INO, ONE);
         pages.confirm(INO, ONE);
         pages.follow(INO, ONE, TWO);
         assert_eq!(
             pages.open(INO, TWO),
-            Caching::Fresh,
+            CacheMode::Fresh,
             "what is cached may end with the old version"
         );
         assert_eq!(pages.size(INO, 100), Some(100));
@@ -215,21 +215,21 @@ mod tests {
     }
 
     #[test]
-    fn the_size_told_last_counts() {
-        let mut pages = Pages::new();
-        assert!(!pages.is_told(INO, ONE));
-        pages.tell(INO, Some(ONE));
-        assert!(pages.is_told(INO, ONE) && !pages.is_told(INO, TWO));
-        pages.tell(INO, None);
-        assert!(!pages.is_told(INO, ONE), "the size includes uncommitted data");
+    fn last_reported_size_wins() {
+        let mut pages = PageCacheTracker::new();
+        assert!(!pages.is_size_current(INO, ONE));
+        pages.record_size_version(INO, Some(ONE));
+        assert!(pages.is_size_current(INO, ONE) && !pages.is_size_current(INO, TWO));
+        pages.record_size_version(INO, None);
+        assert!(!pages.is_size_current(INO, ONE), "the size includes uncommitted data");
     }
 
     #[test]
-    fn writers_soil_the_cache() {
-        let mut pages = Pages::new();
+    fn writer_marks_cache_stale() {
+        let mut pages = PageCacheTracker::new();
         pages.open(INO, ONE);
         pages.confirm(INO, ONE);
-        pages.soil(INO);
-        assert_eq!(pages.open(INO, ONE), Caching::Fresh);
+        pages.mark_stale(INO);
+        assert_eq!(pages.open(INO, ONE), CacheMode::Fresh);
     }
 }

@@ -5,15 +5,15 @@
 //! fails with ESTALE until the application reopens, locks or syncs the file. Appends never
 //! conflict.
 
-use super::{Changing, OpenInode, reader_version};
+use super::{WriteGuard, OpenInode, reader_version};
 use crate::fs::{
     backend::{Backend, VersionWriter as _},
     error::Error,
     file::WriteOffset,
 };
 
-fn outdated() -> Error {
-    Error::refused(
+fn conflict_error() -> Error {
+    Error::rejected(
         libc::ESTALE,
         "another mount committed the file since this process read it: reopen, lock or sync \
          it, and read it again",
@@ -23,38 +23,38 @@ fn outdated() -> Error {
 impl<B: Backend> OpenInode<B> {
     /// Notes that a handle that may write has read `version`, or with `None` through the writer, whose slot the caller
     /// holds.
-    pub(crate) fn set_reading(&self, handle: u64, version: Option<&B::Reader>) {
+    pub(crate) fn record_read(&self, handle: u64, version: Option<&B::Reader>) {
         let mut state = self.state();
         let version = version.map_or(state.base, |version| Some(reader_version::<B>(version)));
-        state.reading.entry(handle).or_insert(version);
+        state.read_versions.entry(handle).or_insert(version);
     }
 
     /// Forgets what a handle has read. If there is a writer, it reads through that from now on.
-    fn forget_reading(&self, handle: u64) {
+    fn clear_read(&self, handle: u64) {
         let mut versions = self.versions.lock();
         let mut state = self.state();
         if state.writer.is_some() {
             versions.remove(&handle);
         }
-        state.reading.remove(&handle);
+        state.read_versions.remove(&handle);
     }
 
     /// Notes that a handle has synced, so that its writes no longer depend on earlier reads.
     ///
     /// # Errors
     /// A change through the handle has failed; or `ESTALE` if a write was refused since the last time.
-    pub(crate) fn end_reading(&self, handle: u64) -> Result<(), Error> {
-        self.forget_reading(handle);
-        let was_refused = self.state().refused.remove(&handle);
-        self.tell_failed(handle)?;
-        if was_refused { Err(outdated()) } else { Ok(()) }
+    pub(crate) fn on_sync(&self, handle: u64) -> Result<(), Error> {
+        self.clear_read(handle);
+        let was_refused = self.state().conflicted.remove(&handle);
+        self.report_failure(handle)?;
+        if was_refused { Err(conflict_error()) } else { Ok(()) }
     }
 
     /// Fails if a change through this handle has failed, or was refused since it was last synced.
-    pub(crate) fn check_refused(&self, handle: u64) -> Result<(), Error> {
-        self.tell_failed(handle)?;
-        if self.state().refused.contains(&handle) {
-            Err(outdated())
+    pub(crate) fn check_errors(&self, handle: u64) -> Result<(), Error> {
+        self.report_failure(handle)?;
+        if self.state().conflicted.contains(&handle) {
+            Err(conflict_error())
         } else {
             Ok(())
         }
@@ -64,21 +64,21 @@ impl<B: Backend> OpenInode<B> {
     ///
     /// The handle fails from now on, except after an append: what is appended later does not depend on what is missing,
     /// and a program that writes a log for months must not lose the rest of it.
-    pub(crate) fn set_failed(&self, handle: u64, place: WriteOffset, error: &Error) {
+    pub(crate) fn set_failed(&self, handle: u64, position: WriteOffset, error: &Error) {
         let mut state = self.state();
         if state
             .failed
             .get(&handle)
             .is_none_or(|(known, _)| *known == WriteOffset::End)
         {
-            state.failed.insert(handle, (place, error.clone()));
+            state.failed.insert(handle, (position, error.clone()));
         }
     }
 
     /// Returns the error with which this handle fails, if it does.
     pub(crate) fn check_failed(&self, handle: u64) -> Result<(), Error> {
         match self.state().failed.get(&handle) {
-            Some((place, error)) if *place != WriteOffset::End => Err(error.clone()),
+            Some((position, error)) if *position != WriteOffset::End => Err(error.clone()),
             Some(_) | None => Ok(()),
         }
     }
@@ -88,16 +88,16 @@ impl<B: Backend> OpenInode<B> {
         self.state()
             .failed
             .get(&handle)
-            .is_some_and(|(place, _)| *place == WriteOffset::End)
+            .is_some_and(|(position, _)| *position == WriteOffset::End)
     }
 
     /// Like [`Self::check_failed`], for a program that syncs or closes the file. It also learns of a failed append, once.
-    fn tell_failed(&self, handle: u64) -> Result<(), Error> {
+    fn report_failure(&self, handle: u64) -> Result<(), Error> {
         let mut state = self.state();
-        let Some((place, error)) = state.failed.get(&handle).cloned() else {
+        let Some((position, error)) = state.failed.get(&handle).cloned() else {
             return Ok(());
         };
-        if place == WriteOffset::End {
+        if position == WriteOffset::End {
             state.failed.remove(&handle);
         }
         Err(error)
@@ -125,7 +125,7 @@ impl<B: Backend> OpenInode<B> {
             self.renew_version(backend, handle).await?;
         }
         if !has_lost_lock {
-            self.forget_reading(handle);
+            self.clear_read(handle);
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl<B: Backend> OpenInode<B> {
     async fn check_latest(&self, backend: &B, handle: u64) -> Result<(), Error> {
         // Waits for publications of this mount. What was read before becomes the new version with them.
         let _slot = self.slot.write().await;
-        let Some(read) = self.state().reading.get(&handle).copied() else {
+        let Some(read) = self.state().read_versions.get(&handle).copied() else {
             return Ok(());
         };
         let latest = match backend.getattr(self.ino).await.map_err(Error::from) {
@@ -145,7 +145,7 @@ impl<B: Backend> OpenInode<B> {
         if latest == read {
             return Ok(());
         }
-        Err(Error::refused(
+        Err(Error::rejected(
             libc::ESTALE,
             "another mount committed the file after this process lost its lock: unlock it, \
              and read it again",
@@ -160,7 +160,7 @@ impl<B: Backend> OpenInode<B> {
         let Some(read) = open.or_else(|| self.inherited_by(handle).map(|(version, _)| version))
         else {
             // The next read opens the latest version.
-            *self.published.lock().await = None;
+            *self.committed.lock().await = None;
             return Ok(());
         };
         let current = match backend.getattr(self.ino).await.map_err(Error::from) {
@@ -173,48 +173,48 @@ impl<B: Backend> OpenInode<B> {
         {
             // The program may read through another handle what it has locked through this one.
             self.forget_inherited();
-            self.keep_version(handle, latest);
+            self.pin_version(handle, latest);
         }
         Ok(())
     }
 
-    /// Like [`Self::change`], for a change through a handle. The caller holds the slot, with a writer in it.
+    /// Like [`Self::begin_change`], for a change through a handle. The caller holds the slot, with a writer in it.
     ///
     /// # Errors
     /// An earlier change through the handle has failed; or `ESTALE` if it has read another version than the one that would
     /// be changed.
-    pub(crate) fn change_by(
+    pub(crate) fn begin_change_by(
         &self,
         handle: u64,
-        place: WriteOffset,
-    ) -> Result<Changing<'_, B>, Error> {
+        position: WriteOffset,
+    ) -> Result<WriteGuard<'_, B>, Error> {
         self.check_failed(handle)?;
-        if place != WriteOffset::End {
-            self.check_reading(handle)?;
+        if position != WriteOffset::End {
+            self.check_conflict(handle)?;
         }
         self.set_changed_by(handle);
         let size = self.writer_now().map_or(0, |writer| writer.size());
         {
             let mut state = self.state();
-            state.is_rewritten |= place.start(size) < size;
-            if matches!(place, WriteOffset::Mapped(_)) {
-                state.authors.set_stored_by(handle);
+            state.is_rewritten |= position.start(size) < size;
+            if matches!(position, WriteOffset::Mapped(_)) {
+                state.owners.set_stored_by(handle);
             }
         }
-        Ok(self.change(place == WriteOffset::End))
+        Ok(self.begin_change(position == WriteOffset::End))
     }
 
-    /// The check of [`Self::change_by`].
-    pub(super) fn check_reading(&self, handle: u64) -> Result<(), Error> {
+    /// The check of [`Self::begin_change_by`].
+    pub(super) fn check_conflict(&self, handle: u64) -> Result<(), Error> {
         let mut state = self.state();
         if state
-            .reading
+            .read_versions
             .get(&handle)
             .is_none_or(|read| *read == state.base)
         {
             return Ok(());
         }
-        state.refused.insert(handle);
-        Err(outdated())
+        state.conflicted.insert(handle);
+        Err(conflict_error())
     }
 }

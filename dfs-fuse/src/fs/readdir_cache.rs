@@ -15,62 +15,62 @@ use dfs_client::DirEntry;
 use dfs_common::{Attr, FileKind, InodeId};
 use lru::LruCache;
 
-use super::{Found, Fs, backend::Backend, coherence::Mark};
+use super::{AttrReply, FileSystem, backend::Backend, cache_lease::ChangeSeq};
 
 /// Number of cached entries, each 200 to 400 bytes. Listings are fetched with attributes up to this
 /// position.
-const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
+const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// Cached attributes, by directory and name.
-pub(crate) struct Seen(LruCache<(InodeId, Vec<u8>), (Attr, Mark)>);
+pub(crate) struct ReaddirCache(LruCache<(InodeId, Vec<u8>), (Attr, ChangeSeq)>);
 
-impl Seen {
+impl ReaddirCache {
     pub(crate) fn new() -> Self {
-        Self(LruCache::new(SEEN_MAX))
+        Self(LruCache::new(ENTRIES_MAX))
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Whether entry `index` of a listing should be fetched with attributes that the kernel has not requested.
-    pub(super) fn wants_seen(&self, index: u64) -> bool {
-        index < SEEN_MAX.get() as u64 && self.coherence().is_leased()
+    pub(super) fn should_prefetch_attrs(&self, index: u64) -> bool {
+        index < ENTRIES_MAX.get() as u64 && self.cache().is_leased()
     }
 
     /// Caches entries of `dir` that were requested at `seq` and returned to the kernel without
     /// attributes.
-    pub(super) fn see(&self, dir: InodeId, entries: &[DirEntry], mark: Mark) {
-        let mut seen = self.seen.lock();
+    pub(super) fn cache_entries(&self, dir: InodeId, entries: &[DirEntry], seq: ChangeSeq) {
+        let mut cache = self.readdir_cache.lock();
         // Check under the lock, so that a changed name is either skipped here or evicted
         // afterwards.
-        if !self.coherence().is_leased() || self.coherence().has_changed(mark, &[dir]) {
+        if !self.cache().is_leased() || self.cache().has_changed(seq, &[dir]) {
             return;
         }
-        let is_sure = |attr: &&Attr| {
-            attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_left_behind(attr)
+        let is_cacheable = |attr: &&Attr| {
+            attr.kind == FileKind::Directory || attr.nlink == 1 && !self.is_failed_create(attr)
         };
         // A file that is open here may be visible only on this mount.
         for entry in entries
             .iter()
             .filter(|entry| self.inodes.get(entry.ino).is_none())
         {
-            if let Some(attr) = entry.attr.as_ref().filter(is_sure) {
-                seen.0.put((dir, entry.name.clone()), (attr.clone(), mark));
+            if let Some(attr) = entry.attr.as_ref().filter(is_cacheable) {
+                cache.0.put((dir, entry.name.clone()), (attr.clone(), seq));
             }
         }
     }
 
     /// Removes a name from the cache and returns its attributes, if they are still valid.
-    pub(crate) fn seen(&self, parent: InodeId, name: &[u8]) -> Option<Found> {
-        let (attr, mark) = self.seen.lock().0.pop(&(parent, name.to_vec()))?;
+    pub(crate) fn take_cached_entry(&self, parent: InodeId, name: &[u8]) -> Option<AttrReply> {
+        let (attr, seq) = self.readdir_cache.lock().0.pop(&(parent, name.to_vec()))?;
         let is_open = self.inodes.get(attr.ino).is_some();
-        let is_good = !is_open
-            && self.coherence().is_leased()
-            && !self.coherence().has_changed(mark, &[attr.ino]);
-        is_good.then(|| self.found(mark, attr))
+        let is_valid = !is_open
+            && self.cache().is_leased()
+            && !self.cache().has_changed(seq, &[attr.ino]);
+        is_valid.then(|| self.attr_reply(seq, attr))
     }
 
     /// Evicts a changed name. Call after recording the change of its directory.
-    pub(crate) fn unsee(&self, parent: InodeId, name: &[u8]) {
-        self.seen.lock().0.pop(&(parent, name.to_vec()));
+    pub(crate) fn evict_entry(&self, parent: InodeId, name: &[u8]) {
+        self.readdir_cache.lock().0.pop(&(parent, name.to_vec()));
     }
 }

@@ -36,13 +36,13 @@ impl<B: Backend> OpenInode<B> {
     }
 
     /// Notes that what was published is a save.
-    pub(crate) fn set_saved(&self) {
-        self.state().is_saved = true;
+    pub(crate) fn set_background_committed(&self) {
+        self.state().is_background_committed = true;
     }
 
     /// Whether readers expect what a writer appends: it has unpublished changes, or had some until they were saved.
     pub(crate) fn is_growing(&self) -> bool {
         let state = self.state();
-        state.is_saved || state.is_being_changed()
+        state.is_background_committed || state.is_dirty()
     }
 }

@@ -25,48 +25,48 @@ use dfs_common::{Attr, ErrorCode, InodeId, SetAttr};
 use futures::{StreamExt as _, stream};
 
 use super::{
-    Fs, Options,
-    backend::{Backend, Outcome, VersionWriter as _},
-    caller::{self, Closing},
+    FileSystem, MountOptions,
+    backend::{Backend, ClientResult, VersionWriter as _},
+    procfs::{self, CloseReason},
     error::Error,
-    file::Handle,
-    inode::{OpenInode, Unpublished},
+    file::FileHandleState,
+    inode::{OpenInode, UncommittedChanges},
 };
 
 /// Files that are saved at the same time.
-const SAVES_MAX: usize = 4;
+const BACKGROUND_COMMITS_MAX: usize = 4;
 /// Part of the time for which saving may keep the cluster busy, as its inverse, and the longest pause, in intervals.
-const SAVING_SHARE: u32 = 10;
-const SAVING_PAUSE_MAX: u32 = 10;
+const BACKGROUND_TIME_DIVISOR: u32 = 10;
+const BACKGROUND_DELAY_MAX: u32 = 10;
 
 /// Publishes what is appended to open files every `interval`, until `fs` is dropped.
-pub(crate) async fn save_regularly<B: Backend>(fs: Weak<Fs<B>>, interval: Duration) {
+pub(crate) async fn run_background_commits<B: Backend>(fs: Weak<FileSystem<B>>, interval: Duration) {
     let mut pause = interval;
     loop {
         tokio::time::sleep(pause).await;
         let Some(fs) = fs.upgrade() else { return };
         let begun = Instant::now();
-        fs.save_appended(interval).await;
-        pause = (begun.elapsed() * SAVING_SHARE).clamp(interval, interval * SAVING_PAUSE_MAX);
+        fs.commit_appended(interval).await;
+        pause = (begun.elapsed() * BACKGROUND_TIME_DIVISOR).clamp(interval, interval * BACKGROUND_DELAY_MAX);
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// To be called when the thread `pid` closes a descriptor.
     pub(crate) async fn flush(&self, number: u64, pid: u32) -> Result<(), Error> {
         let handle = self.file(number)?;
-        let Handle::Write { inode, .. } = &*handle else {
+        let FileHandleState::Write { inode, .. } = &*handle else {
             return Ok(());
         };
         self.flush_changes(inode, number, pid).await?;
         // Nobody learns what a process gets that exits. It may be a child that has inherited the log of its parent.
-        if inode.misses_append(number) && !matches!(caller::closing(pid), Closing::Explicitly) {
+        if inode.misses_append(number) && !matches!(procfs::close_reason(pid), CloseReason::Explicit) {
             return Ok(());
         }
         // The next process must not tell of the same loss again.
         inode
-            .check_refused(number)
-            .inspect_err(|_| handle.record_version())
+            .check_errors(number)
+            .inspect_err(|_| handle.checkpoint())
     }
 
     async fn flush_changes(
@@ -77,13 +77,13 @@ impl<B: Backend> Fs<B> {
     ) -> Result<(), Error> {
         inode.flushed(number);
         // While this waits for the file, a killed process may disappear, and then nobody knows why it has closed the file.
-        let early = inode.try_slot().is_none().then(|| caller::closing(pid));
-        let Some(unpublished) = self.unpublished(inode).await? else {
+        let early = inode.try_slot().is_none().then(|| procfs::close_reason(pid));
+        let Some(uncommitted) = self.uncommitted(inode).await? else {
             return Ok(());
         };
-        match early.unwrap_or_else(|| caller::closing(pid)) {
-            Closing::Killed(signal) => {
-                let Options {
+        match early.unwrap_or_else(|| procfs::close_reason(pid)) {
+            CloseReason::Killed(signal) => {
+                let MountOptions {
                     keeps_killed,
                     write_once,
                     ..
@@ -101,22 +101,22 @@ impl<B: Backend> Fs<B> {
                 // What is kept is published by the last close. Nobody would learn an error here, but it would spoil the
                 // file for those who still have it open. A lock ends before that, and the next holder must find it.
                 if self.lock_owners.lock().has(inode.ino) {
-                    self.publish(inode, false).await
+                    self.commit(inode, false).await
                 } else {
                     Ok(())
                 }
             }
             // Duplicates share a handle. If the file was opened twice, this is not a redirection of a shell.
-            Closing::Explicitly
-                if unpublished.is_untouched
-                    && unpublished.write_handles == 1
-                    && self.holds_another(pid, inode.ino) =>
+            CloseReason::Explicit
+                if uncommitted.is_untouched
+                    && uncommitted.write_handles == 1
+                    && self.has_other_writable_fd(pid, inode.ino) =>
             {
                 Ok(())
             }
             // A child process that exits flushes inherited descriptors too, while its parent may continue to write.
-            Closing::Explicitly if unpublished.may_end => self.publish(inode, true).await,
-            Closing::Explicitly | Closing::AtExit => self.publish(inode, false).await,
+            CloseReason::Explicit if uncommitted.may_end => self.commit(inode, true).await,
+            CloseReason::Explicit | CloseReason::AtExit => self.commit(inode, false).await,
         }
     }
 
@@ -124,23 +124,23 @@ impl<B: Backend> Fs<B> {
     pub(crate) async fn fsync(&self, number: u64) -> Result<(), Error> {
         let handle = self.file(number)?;
         let inode = handle.inode();
-        self.publish_changes(inode).await?;
-        let ended = inode.end_reading(number);
-        handle.record_version();
+        self.commit_changes(inode).await?;
+        let ended = inode.on_sync(number);
+        handle.checkpoint();
         ended
     }
 
     /// Publishes what was written under a lock before the lock is released. A handle for reading has written nothing. A
     /// refused write is not reported here, but by fsync(2) and close(2): hardly any program checks whether it could unlock.
-    pub(crate) async fn publish_locked(&self, number: u64) -> Result<(), Error> {
+    pub(crate) async fn commit_before_unlock(&self, number: u64) -> Result<(), Error> {
         match &*self.file(number)? {
-            Handle::Write { inode, .. } => self.publish_changes(inode).await,
+            FileHandleState::Write { inode, .. } => self.commit_changes(inode).await,
             _ => Ok(()),
         }
     }
 
     /// Whether something is still being published after the mount has ended, when nobody will ask for it again.
-    pub(crate) fn is_publishing(&self) -> bool {
+    pub(crate) fn is_committing(&self) -> bool {
         self.inodes
             .all()
             .into_iter()
@@ -149,7 +149,7 @@ impl<B: Backend> Fs<B> {
                 let left = inode
                     .writer_now()
                     .filter(|writer| writer.failure().is_none());
-                left.and_then(|writer| inode.unpublished(&writer))
+                left.and_then(|writer| inode.uncommitted(&writer))
                     .is_some_and(|left| !left.has_only_killed)
             })
     }
@@ -161,7 +161,7 @@ impl<B: Backend> Fs<B> {
         };
         handle.inode().forget_handle(number);
         match &*handle {
-            Handle::Read {
+            FileHandleState::Read {
                 inode,
                 version,
                 inherited,
@@ -182,15 +182,15 @@ impl<B: Backend> Fs<B> {
                 drop(pages);
                 self.inodes.release_read(inode);
             }
-            Handle::Lost { inode, .. } => self.inodes.release_read(inode),
-            Handle::Write { inode, .. } => self.release_write(inode).await,
+            FileHandleState::Lost { inode, .. } => self.inodes.release_read(inode),
+            FileHandleState::Write { inode, .. } => self.release_write(inode).await,
         }
     }
 
     /// Closes a handle that no program has received, because the program was killed or got an error. Nothing written
     /// through it is published.
-    pub(crate) async fn unclaimed(&self, handle: u64) {
-        if let Ok(Handle::Write { inode, .. }) = self.handles.get(handle).as_deref() {
+    pub(crate) async fn release_orphan_handle(&self, handle: u64) {
+        if let Ok(FileHandleState::Write { inode, .. }) = self.handles.get(handle).as_deref() {
             inode.set_killed_if_alone(Some(handle));
         }
         // Nothing was locked through it.
@@ -198,7 +198,7 @@ impl<B: Backend> Fs<B> {
     }
 
     /// The unpublished changes, or the error with which the writer has failed.
-    async fn unpublished(&self, inode: &OpenInode<B>) -> Result<Option<Unpublished>, Error> {
+    async fn uncommitted(&self, inode: &OpenInode<B>) -> Result<Option<UncommittedChanges>, Error> {
         match inode.slot().await.as_ref() {
             None => Ok(None),
             Some(writer) => match writer.failure() {
@@ -209,20 +209,20 @@ impl<B: Backend> Fs<B> {
                     }
                     Err(error.into())
                 }
-                None => Ok(inode.unpublished(writer)),
+                None => Ok(inode.uncommitted(writer)),
             },
         }
     }
 
     /// Publishes the unpublished changes, if there are any. Fails if the writer has failed.
-    async fn publish_changes(&self, inode: &OpenInode<B>) -> Result<(), Error> {
-        match self.unpublished(inode).await? {
-            Some(_) => self.publish(inode, false).await,
+    async fn commit_changes(&self, inode: &OpenInode<B>) -> Result<(), Error> {
+        match self.uncommitted(inode).await? {
+            Some(_) => self.commit(inode, false).await,
             None => Ok(()),
         }
     }
 
-    pub(super) async fn publish(&self, inode: &OpenInode<B>, end: bool) -> Result<(), Error> {
+    pub(super) async fn commit(&self, inode: &OpenInode<B>, end: bool) -> Result<(), Error> {
         if inode.is_left_by_killed() {
             // Others may have published the file since. What the killed process has left must not replace that.
             inode.renew(&self.backend).await?;
@@ -231,27 +231,27 @@ impl<B: Backend> Fs<B> {
         let Some(writer) = slot.as_ref() else {
             return Ok(());
         };
-        let Some(unpublished) = inode.unpublished(writer) else {
+        let Some(uncommitted) = inode.uncommitted(writer) else {
             return Ok(());
         };
         let outcome = match end {
-            true => writer.publish_and_finish(unpublished.set).await,
-            false => writer.publish(unpublished.set).await,
+            true => writer.commit_and_finish(uncommitted.set).await,
+            false => writer.commit(uncommitted.set).await,
         };
-        self.published(inode, writer, unpublished, outcome)
+        self.finish_commit(inode, writer, uncommitted, outcome)
     }
 
     /// Publishes what programs have appended with `O_APPEND` to files that they keep open. Otherwise a log that is never
     /// closed or synced would be lost with this machine. Files are due every `interval` or, if they grow slowly, later.
-    pub(crate) async fn save_appended(&self, interval: Duration) {
+    pub(crate) async fn commit_appended(&self, interval: Duration) {
         if self.options.write_once {
             return;
         }
-        let save = |ino| async move {
+        let background_commit = |ino| async move {
             let Some(inode) = self.inodes.get(ino) else {
                 return;
             };
-            match self.save(&inode, interval).await {
+            match self.background_commit(&inode, interval).await {
                 // A removed file is not published.
                 Err(error) if error.code != ErrorCode::NotFound => {
                     tracing::info!(ino = ino.0, %error, "background commit failed");
@@ -260,11 +260,11 @@ impl<B: Backend> Fs<B> {
             }
         };
         stream::iter(self.inodes.all())
-            .for_each_concurrent(SAVES_MAX, save)
+            .for_each_concurrent(BACKGROUND_COMMITS_MAX, background_commit)
             .await;
     }
 
-    async fn save(&self, inode: &OpenInode<B>, interval: Duration) -> Outcome<()> {
+    async fn background_commit(&self, inode: &OpenInode<B>, interval: Duration) -> ClientResult<()> {
         let is_wanted = || inode.is_only_appended();
         let is_due = |writer: &Arc<B::Writer>| is_wanted() && inode.is_due(writer, interval);
         if !inode.writer_now().as_ref().is_some_and(is_due) {
@@ -277,20 +277,20 @@ impl<B: Backend> Fs<B> {
         let Some(writer) = slot.as_ref().filter(|writer| writer.failure().is_none()) else {
             return Ok(());
         };
-        let Some(unpublished) = inode.unpublished(writer) else {
+        let Some(uncommitted) = inode.uncommitted(writer) else {
             return Ok(());
         };
-        if let Some(attr) = writer.save(current, unpublished.set, is_wanted).await? {
-            self.note_published(inode, writer, unpublished, attr);
-            inode.set_saved();
+        if let Some(attr) = writer.background_commit(current, uncommitted.set, is_wanted).await? {
+            self.record_commit(inode, writer, uncommitted, attr);
+            inode.set_background_committed();
         }
         Ok(())
     }
 
     /// Publishes the changes of a file before another process takes over the mount. Unlike fsync(2), it leaves the file as
     /// it is if that is impossible, because this process can continue with it.
-    async fn publish_last(&self, inode: &OpenInode<B>) -> Result<(), Error> {
-        if self.unpublished(inode).await?.is_none() {
+    async fn commit_for_takeover(&self, inode: &OpenInode<B>) -> Result<(), Error> {
+        if self.uncommitted(inode).await?.is_none() {
             return Ok(());
         }
         if inode.is_left_by_killed() {
@@ -298,44 +298,44 @@ impl<B: Backend> Fs<B> {
         }
         // The cluster answers, but others have published or removed the file, or the metadata node is older. Only a usual
         // publication can deal with that.
-        let is_refused = |code| {
+        let is_rejected = |code| {
             use ErrorCode::{AlreadyExists, InvalidArgument, NotFound, NoWriteLease, VersionConflict};
             matches!(code, AlreadyExists | InvalidArgument | NotFound | NoWriteLease | VersionConflict)
         };
-        match self.save_last(inode).await {
+        match self.try_commit_for_takeover(inode).await {
             Ok(true) => Ok(()),
-            Err(error) if !is_refused(error.code) => Err(error.into()),
-            Ok(false) | Err(_) => self.publish(inode, false).await,
+            Err(error) if !is_rejected(error.code) => Err(error.into()),
+            Ok(false) | Err(_) => self.commit(inode, false).await,
         }
     }
 
     /// Returns whether nothing is left to publish.
-    async fn save_last(&self, inode: &OpenInode<B>) -> Outcome<bool> {
+    async fn try_commit_for_takeover(&self, inode: &OpenInode<B>) -> ClientResult<bool> {
         let current = self.backend.getattr(inode.ino).await?.file_id;
         let slot = inode.slot().await;
         let Some(writer) = slot.as_ref() else {
             return Ok(true);
         };
-        let Some(unpublished) = inode.unpublished(writer) else {
+        let Some(uncommitted) = inode.uncommitted(writer) else {
             return Ok(true);
         };
-        let saved = writer.save_last(current, unpublished.set).await?;
+        let saved = writer.commit_before_takeover(current, uncommitted.set).await?;
         Ok(saved
-            .map(|attr| self.note_published(inode, writer, unpublished, attr))
+            .map(|attr| self.record_commit(inode, writer, uncommitted, attr))
             .is_some())
     }
 
     /// Publishes all changes before another process takes over the mount.
-    pub(crate) async fn publish_all(&self) -> Result<(), Error> {
+    pub(crate) async fn commit_all(&self) -> Result<(), Error> {
         for ino in self.inodes.all() {
             let Some(inode) = self.inodes.get(ino) else {
                 continue;
             };
-            self.publish_last(&inode).await?;
-            if inode.is_written_without_name()
-                || inode.is_open_for_writing() && self.is_gone(ino).await?
+            self.commit_for_takeover(&inode).await?;
+            if inode.is_unlinked_and_writable()
+                || inode.is_open_for_writing() && self.is_unlinked(ino).await?
             {
-                let why = match inode.is_beaten() {
+                let why = match inode.lost_create_race() {
                     true => {
                         "a process has an empty new file open for writing whose name now \
                          belongs to a file of another mount: stop or restart that process"
@@ -344,21 +344,21 @@ impl<B: Backend> Fs<B> {
                         "an unlinked file is open for writing, and its data would be lost"
                     }
                 };
-                return Err(Error::refused(libc::EBUSY, why));
+                return Err(Error::rejected(libc::EBUSY, why));
             }
         }
         // A handle that had failed works again if its file was emptied since.
-        let writing = |handle: &&Arc<Handle<B>>| matches!(***handle, Handle::Write { .. });
+        let writing = |handle: &&Arc<FileHandleState<B>>| matches!(***handle, FileHandleState::Write { .. });
         self.handles
             .all()
             .iter()
             .filter(writing)
-            .for_each(|handle| handle.record_version());
+            .for_each(|handle| handle.checkpoint());
         Ok(())
     }
 
     /// Whether `ino` has no name any more.
-    pub(super) async fn is_gone(&self, ino: InodeId) -> Result<bool, Error> {
+    pub(super) async fn is_unlinked(&self, ino: InodeId) -> Result<bool, Error> {
         match self.backend.getattr(ino).await.map_err(Error::from) {
             Ok(attr) => Ok(attr.nlink == 0),
             Err(error) if error.is_not_found() => Ok(true),
@@ -366,16 +366,16 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    fn published(
+    fn finish_commit(
         &self,
         inode: &OpenInode<B>,
         writer: &B::Writer,
-        published: Unpublished,
+        changes: UncommittedChanges,
         outcome: Result<Attr, dfs_client::Error>,
     ) -> Result<(), Error> {
         match outcome.map_err(Error::from) {
             Ok(attr) => {
-                self.note_published(inode, writer, published, attr);
+                self.record_commit(inode, writer, changes, attr);
                 Ok(())
             }
             // The file was removed while it was open. Nobody can see its content any more, as on a local disk. `NoWriteLease`
@@ -386,7 +386,7 @@ impl<B: Backend> Fs<B> {
             }
             // Another mount has published a file under the name of this new one, which is empty.
             Err(Error::Cluster(error)) if error.code == ErrorCode::AlreadyExists => {
-                inode.set_beaten(true);
+                inode.set_lost_create_race(true);
                 Ok(())
             }
             Err(error) => {
@@ -396,82 +396,82 @@ impl<B: Backend> Fs<B> {
         }
     }
 
-    fn note_published(
+    fn record_commit(
         &self,
         inode: &OpenInode<B>,
         writer: &B::Writer,
-        published: Unpublished,
+        changes: UncommittedChanges,
         attr: Attr,
     ) {
-        self.publications.done.fetch_add(1, Ordering::Relaxed);
-        inode.set_published(published, attr);
-        self.settle_name(inode.ino, writer.take_dir());
+        self.commit_stats.succeeded.fetch_add(1, Ordering::Relaxed);
+        inode.set_committed(changes, attr);
+        self.finalize_name(inode.ino, writer.take_dir());
         // The cluster has set times that the kernel does not know.
-        self.coherence.attr_changed_here(inode.ino);
+        self.cache.record_and_invalidate_attr(inode.ino);
     }
 
     /// Notes that the name of a new file is published, or gone. Either changes the times of its directory once more, which
     /// are `dir` by now, if that is known.
-    fn settle_name(&self, ino: InodeId, dir: Option<Attr>) {
-        let parent = self.pending.lock().settle(ino);
+    fn finalize_name(&self, ino: InodeId, dir: Option<Attr>) {
+        let parent = self.uncommitted_names.lock().remove_inode(ino);
         if let Some(parent) = parent {
-            self.coherence.dir_changed_here(parent, None, dir);
-            self.coherence.forget_attr(parent);
+            self.cache.record_local_dir_change(parent, None, dir);
+            self.cache.invalidate_attr(parent);
         }
     }
 
     /// Counts the failure of a writer, which every later call is told again.
     fn count_failure(&self, inode: &OpenInode<B>) {
         if inode.is_first_failure() {
-            self.publications.failed.fetch_add(1, Ordering::Relaxed);
+            self.commit_stats.failed.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     pub(super) async fn release_write(&self, inode: &Arc<OpenInode<B>>) {
         let mut slot = inode.slot_mut().await;
-        self.pages.lock().soil(inode.ino);
-        if self.inodes.leave(inode)
+        self.pages.lock().mark_stale(inode.ino);
+        if self.inodes.release_write(inode)
             && let Some(writer) = slot.clone()
         {
             if inode.has_hidden_changes(&writer) && !self.readers_without_version(inode).is_empty()
             {
                 // Readers that were opened before the first publication expect everything that was written.
-                match writer.publish(SetAttr::default()).await {
+                match writer.commit(SetAttr::default()).await {
                     Ok(attr) => inode.refresh(&attr, false),
                     Err(error) => {
                         tracing::debug!(ino = inode.ino.0, %error, "cannot commit an unlinked file for its readers")
                     }
                 }
             }
-            self.settle(inode, &*writer).await;
+            self.finalize_writer(inode, &*writer).await;
             inode.uninstall(&mut slot);
-            self.settle_name(inode.ino, None);
-            self.written.lock().settle(inode.ino);
+            self.finalize_name(inode.ino, None);
+            self.created_names.lock().remove_inode(inode.ino);
             // Reads wait for the slot, so none of them opens another version in the meantime.
-            self.settle_readers(inode).await;
+            self.pin_reader_versions(inode).await;
         }
         drop(slot);
-        self.inodes.sweep(inode);
+        self.inodes.remove_if_unused(inode);
     }
 
     /// Ends the pending version after the last write handle was closed.
-    async fn settle(&self, inode: &OpenInode<B>, writer: &B::Writer) {
-        let unpublished = inode.unpublished(writer);
-        match unpublished {
-            _ if writer.failure().is_some() => self.give_up(writer).await,
+    async fn finalize_writer(&self, inode: &OpenInode<B>, writer: &B::Writer) {
+        let uncommitted = inode.uncommitted(writer);
+        match uncommitted {
+            _ if writer.failure().is_some() => self.abort_writer(writer).await,
             // No unpublished changes, or those of a removed file, which nobody can see.
             None => writer.finish().await,
-            Some(left) if left.has_only_killed => self.give_up(writer).await,
+            Some(left) if left.has_only_killed => self.abort_writer(writer).await,
             // The kernel writes back memory mappings after the last close.
             Some(left) => {
-                if let Err(error) = self.published(
+                if let Err(error) = self.finish_commit(
                     inode,
                     writer,
                     left,
-                    writer.publish_and_finish(left.set).await,
+                    writer.commit_and_finish(left.set).await,
                 ) {
                     tracing::warn!(ino = inode.ino.0, %error, "data written after the last close was lost");
-                    self.give_up(writer).await;
+                    self.abort_writer(writer).await;
                 }
             }
         }
@@ -479,8 +479,8 @@ impl<B: Backend> Fs<B> {
 
     /// Discards all unpublished changes. If the file was never published, its name disappears, but the kernel knows the
     /// name.
-    async fn give_up(&self, writer: &B::Writer) {
+    async fn abort_writer(&self, writer: &B::Writer) {
         writer.abort().await;
-        self.doubt();
+        self.invalidate_all();
     }
 }

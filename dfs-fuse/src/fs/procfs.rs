@@ -32,35 +32,35 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// a processor does not count. On a busy machine that can be long, and an unknown answer may publish half a file.
 const SLEEPS_MAX: u32 = 10;
 
-type Question = Box<dyn FnOnce() + Send>;
+type Query = Box<dyn FnOnce() + Send>;
 
 /// A thread that reads from `/proc`.
-struct Reader {
-    questions: mpsc::Sender<Question>,
+struct ProcReader {
+    queries: mpsc::Sender<Query>,
     /// Its own `stat` in `/proc`.
     stat: fs::File,
 }
 
 /// Readers that have answered their question and wait for the next one.
-static IDLE_READERS: Mutex<Vec<Reader>> = Mutex::new(Vec::new());
+static IDLE_READERS: Mutex<Vec<ProcReader>> = Mutex::new(Vec::new());
 
-fn idle() -> MutexGuard<'static, Vec<Reader>> {
+fn idle() -> MutexGuard<'static, Vec<ProcReader>> {
     IDLE_READERS.lock()
 }
 
-impl Reader {
+impl ProcReader {
     fn start() -> io::Result<Self> {
-        let (questions, asked) = mpsc::channel::<Question>();
+        let (queries, request) = mpsc::channel::<Query>();
         let (sender, stat) = mpsc::sync_channel(1);
         thread::Builder::new()
             .name("ask-proc".into())
             .spawn(move || {
                 // Fails only if the thread that has started this one panicked.
                 let _ = sender.send(fs::File::open("/proc/thread-self/stat"));
-                asked.iter().for_each(|question| question());
+                request.iter().for_each(|question| question());
             })?;
         Ok(Self {
-            questions,
+            queries,
             stat: stat.recv().map_err(io::Error::other)??,
         })
     }
@@ -75,17 +75,17 @@ impl Reader {
 
 /// Returns what `look` finds, or `unknown` if it hangs. A thread that hangs is left alone; it ends when its question is
 /// answered.
-fn ask<T: Send + 'static>(unknown: T, look: impl FnOnce() -> T + Send + 'static) -> T {
+fn query<T: Send + 'static>(unknown: T, read: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, answer) = mpsc::sync_channel(1);
     let free = idle().pop();
-    let Ok(reader) = free.map_or_else(Reader::start, Ok) else {
+    let Ok(reader) = free.map_or_else(ProcReader::start, Ok) else {
         return unknown;
     };
     let question = Box::new(move || {
         // Fails if the answer is too late and nobody waits for it.
-        let _ = sender.send(look());
+        let _ = sender.send(read());
     });
-    if reader.questions.send(question).is_err() {
+    if reader.queries.send(question).is_err() {
         return unknown;
     }
     let mut sleeps = 0;
@@ -104,9 +104,9 @@ fn ask<T: Send + 'static>(unknown: T, look: impl FnOnce() -> T + Send + 'static)
 
 /// Why a descriptor is being closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Closing {
+pub(crate) enum CloseReason {
     /// By close(2), or the reason is unknown (another pid namespace, no permission).
-    Explicitly,
+    Explicit,
     /// The process exits by itself.
     AtExit,
     /// The process was ended by this signal.
@@ -124,20 +124,20 @@ fn has_memory(pid: u32) -> bool {
 
 /// Returns why the thread `pid` closes a descriptor. Most close it with close(2), which needs no question to another
 /// thread.
-pub(crate) fn closing(pid: u32) -> Closing {
+pub(crate) fn close_reason(pid: u32) -> CloseReason {
     if pid == 0 || has_memory(pid) {
-        return Closing::Explicitly;
+        return CloseReason::Explicit;
     }
-    ask(Closing::Explicitly, move || {
+    query(CloseReason::Explicit, move || {
         fs::read_to_string(format!("/proc/{pid}/stat"))
-            .map_or(Closing::Explicitly, |stat| parse_stat(&stat))
+            .map_or(CloseReason::Explicit, |stat| parse_stat(&stat))
     })
 }
 
-fn parse_stat(stat: &str) -> Closing {
+fn parse_stat(stat: &str) -> CloseReason {
     // Field 2 contains the name of the command, which may include spaces and parentheses.
     let Some((_, rest)) = stat.rsplit_once(')') else {
-        return Closing::Explicitly;
+        return CloseReason::Explicit;
     };
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
     let number = |field: usize| {
@@ -147,17 +147,17 @@ fn parse_stat(stat: &str) -> Closing {
             .unwrap_or(0)
     };
     if number(9) & PF_EXITING == 0 {
-        return Closing::Explicitly;
+        return CloseReason::Explicit;
     }
     match number(52) & 0x7f {
-        0 => Closing::AtExit,
-        signal => Closing::Killed(u8::try_from(signal).expect("seven bits")),
+        0 => CloseReason::AtExit,
+        signal => CloseReason::Killed(u8::try_from(signal).expect("seven bits")),
     }
 }
 
 /// The kind of signal that waits to be delivered to a thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pending {
+pub(crate) enum PendingSignal {
     /// None that would end a wait, or it is unknown.
     Nothing,
     /// A signal that the thread neither blocks nor ignores.
@@ -167,14 +167,14 @@ pub(crate) enum Pending {
 }
 
 /// Returns which signals wait for the thread `pid` (proc(5), SigPnd and similar fields of /proc/PID/status).
-pub(crate) fn pending(pid: u32) -> Pending {
-    ask(Pending::Nothing, move || {
+pub(crate) fn pending_signal(pid: u32) -> PendingSignal {
+    query(PendingSignal::Nothing, move || {
         fs::read_to_string(format!("/proc/{pid}/status"))
-            .map_or(Pending::Nothing, |status| parse_pending(&status))
+            .map_or(PendingSignal::Nothing, |status| parse_pending(&status))
     })
 }
 
-fn parse_pending(status: &str) -> Pending {
+fn parse_pending(status: &str) -> PendingSignal {
     let set = |name: &str| {
         let line = status
             .lines()
@@ -184,17 +184,17 @@ fn parse_pending(status: &str) -> Pending {
     };
     let waiting = set("SigPnd") | set("ShdPnd");
     if waiting & 1 << (libc::SIGKILL - 1) != 0 {
-        Pending::Kill
+        PendingSignal::Kill
     } else if waiting & !set("SigBlk") & !set("SigIgn") != 0 {
-        Pending::Signal
+        PendingSignal::Signal
     } else {
-        Pending::Nothing
+        PendingSignal::Nothing
     }
 }
 
 /// The system call that a thread is in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Call {
+pub(crate) enum Syscall {
     /// A call that takes a lock.
     Locks(LockClass),
     /// The thread does not sleep in a call yet.
@@ -206,22 +206,22 @@ pub(crate) enum Call {
 
 /// Returns which system call made the thread `pid` wait for a lock. Needed because fuser does not pass on
 /// FUSE_LK_FLOCK.
-pub(crate) fn locking_call(pid: u32) -> Call {
+pub(crate) fn locking_syscall(pid: u32) -> Syscall {
     // The kernel waits with its answer for a thread that is about to sleep.
-    ask(Call::Running, move || {
+    query(Syscall::Running, move || {
         fs::read_to_string(format!("/proc/{pid}/syscall"))
-            .map_or(Call::Unknown, |text| parse_syscall(&text))
+            .map_or(Syscall::Unknown, |text| parse_syscall(&text))
     })
 }
 
 /// The file starts with the number of the call (proc_pid_syscall(5)), or is `running` if the thread does not sleep yet.
-fn parse_syscall(text: &str) -> Call {
+fn parse_syscall(text: &str) -> Syscall {
     let first = text.split_ascii_whitespace().next();
     match first.and_then(|number| number.parse::<i64>().ok()) {
-        Some(libc::SYS_flock) => Call::Locks(LockClass::Flock),
-        Some(libc::SYS_fcntl) => Call::Locks(LockClass::Record),
-        _ if first == Some("running") => Call::Running,
-        _ => Call::Unknown,
+        Some(libc::SYS_flock) => Syscall::Locks(LockClass::Flock),
+        Some(libc::SYS_fcntl) => Syscall::Locks(LockClass::Record),
+        _ if first == Some("running") => Syscall::Running,
+        _ => Syscall::Unknown,
     }
 }
 
@@ -230,9 +230,9 @@ fn parse_syscall(text: &str) -> Call {
 /// If it closes one, that was a duplicate, as a shell has it for `> file`: it opens the file, duplicates the descriptor and
 /// closes the first one before the command has written anything. If it opens the file again, it may want to read what it
 /// has written.
-pub(crate) fn holds_another(pid: u32, device: (u32, u32), ino: InodeId) -> bool {
+pub(crate) fn has_other_writable_fd(pid: u32, device: (u32, u32), ino: InodeId) -> bool {
     pid != 0
-        && ask(false, move || {
+        && query(false, move || {
             scan_descriptors(pid, device, ino).unwrap_or(false)
         })
 }
@@ -295,16 +295,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_does_not_come_is_unknown_and_holds_nobody_up() {
+    fn blocked_query_returns_default() {
         let (_open, never) = mpsc::channel::<()>();
-        assert_eq!(ask(7, move || never.recv().map_or(8, |()| 9)), 7);
-        assert_eq!((ask(1, || 2), ask(1, || 3)), (2, 3));
+        assert_eq!(query(7, move || never.recv().map_or(8, |()| 9)), 7);
+        assert_eq!((query(1, || 2), query(1, || 3)), (2, 3));
     }
 
     #[test]
-    fn an_answer_that_is_late_because_processors_are_busy_is_awaited() {
+    fn running_query_does_not_time_out() {
         let busy = POLL_INTERVAL * SLEEPS_MAX * 3;
-        let found = ask(7, move || {
+        let found = query(7, move || {
             let began = Instant::now();
             while began.elapsed() < busy {
                 std::hint::spin_loop();
@@ -323,70 +323,70 @@ mod tests {
     }
 
     #[test]
-    fn exiting_and_killed_processes_are_told_apart() {
-        assert_eq!(parse_stat(&stat("sh", 0x40_0000, 0)), Closing::Explicitly);
-        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 0)), Closing::AtExit);
-        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 768)), Closing::AtExit);
-        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 9)), Closing::Killed(9));
+    fn exit_is_distinguished_from_kill() {
+        assert_eq!(parse_stat(&stat("sh", 0x40_0000, 0)), CloseReason::Explicit);
+        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 0)), CloseReason::AtExit);
+        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 768)), CloseReason::AtExit);
+        assert_eq!(parse_stat(&stat("sh", 0x40_0004, 9)), CloseReason::Killed(9));
         assert_eq!(
             parse_stat(&stat("sh", 0x40_0004, 0x80 | 11)),
-            Closing::Killed(11)
+            CloseReason::Killed(11)
         );
-        assert_eq!(parse_stat(&stat("a) b (c", 4, 15)), Closing::Killed(15));
+        assert_eq!(parse_stat(&stat("a) b (c", 4, 15)), CloseReason::Killed(15));
     }
 
     #[test]
-    fn what_cannot_be_read_counts_as_a_close() {
-        assert_eq!(closing(0), Closing::Explicitly);
-        assert_eq!(closing(u32::MAX), Closing::Explicitly);
-        assert_eq!(parse_stat(""), Closing::Explicitly);
-        assert_eq!(parse_stat("1 (x) R"), Closing::Explicitly);
-        assert_eq!(closing(std::process::id()), Closing::Explicitly);
+    fn unreadable_process_counts_as_explicit_close() {
+        assert_eq!(close_reason(0), CloseReason::Explicit);
+        assert_eq!(close_reason(u32::MAX), CloseReason::Explicit);
+        assert_eq!(parse_stat(""), CloseReason::Explicit);
+        assert_eq!(parse_stat("1 (x) R"), CloseReason::Explicit);
+        assert_eq!(close_reason(std::process::id()), CloseReason::Explicit);
     }
 
     #[test]
-    fn who_exits_has_no_memory_any_more() {
+    fn exiting_process_has_no_memory() {
         assert!(has_memory(std::process::id()) && !has_memory(u32::MAX));
         let mut child = std::process::Command::new("true").spawn().expect("spawn");
         // The child stays a zombie until somebody waits for it.
         while has_memory(child.id()) {
             thread::sleep(POLL_INTERVAL);
         }
-        assert_eq!(closing(child.id()), Closing::AtExit);
+        assert_eq!(close_reason(child.id()), CloseReason::AtExit);
         child.wait().expect("wait");
     }
 
     #[test]
-    fn calls_that_lock_are_told_apart() {
+    fn flock_is_distinguished_from_fcntl() {
         assert_eq!(
             parse_syscall(&format!("{} 0x3 0x2 0x0\n", libc::SYS_flock)),
-            Call::Locks(LockClass::Flock)
+            Syscall::Locks(LockClass::Flock)
         );
         assert_eq!(
             parse_syscall(&format!("{} 0x3 0x7 0x0\n", libc::SYS_fcntl)),
-            Call::Locks(LockClass::Record)
+            Syscall::Locks(LockClass::Record)
         );
-        assert_eq!(parse_syscall("0 0x3"), Call::Unknown);
-        assert_eq!(parse_syscall("running\n"), Call::Running);
+        assert_eq!(parse_syscall("0 0x3"), Syscall::Unknown);
+        assert_eq!(parse_syscall("running\n"), Syscall::Running);
     }
 
     #[test]
-    fn signals_that_wait_are_told_apart() {
+    fn pending_signals_are_classified() {
         let status = |own: u64, shared: u64, blocked: u64, ignored: u64| {
             format!(
                 "Name:\tx\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\n"
             )
         };
-        assert_eq!(parse_pending(&status(0, 0, 0, 0)), Pending::Nothing);
-        assert_eq!(parse_pending(&status(0x100, 0, 0, 0)), Pending::Kill);
-        assert_eq!(parse_pending(&status(0, 0x100, 0, 0)), Pending::Kill);
-        assert_eq!(parse_pending(&status(0x2000, 0, 0, 0)), Pending::Signal);
+        assert_eq!(parse_pending(&status(0, 0, 0, 0)), PendingSignal::Nothing);
+        assert_eq!(parse_pending(&status(0x100, 0, 0, 0)), PendingSignal::Kill);
+        assert_eq!(parse_pending(&status(0, 0x100, 0, 0)), PendingSignal::Kill);
+        assert_eq!(parse_pending(&status(0x2000, 0, 0, 0)), PendingSignal::Signal);
         assert_eq!(
             parse_pending(&status(0x2000, 0x2, 0x2000, 0x2)),
-            Pending::Nothing
+            PendingSignal::Nothing
         );
-        assert_eq!(parse_pending(""), Pending::Nothing);
-        assert_eq!(pending(std::process::id()), Pending::Nothing);
+        assert_eq!(parse_pending(""), PendingSignal::Nothing);
+        assert_eq!(pending_signal(std::process::id()), PendingSignal::Nothing);
     }
 
     #[test]
@@ -395,15 +395,15 @@ mod tests {
         let ino = InodeId(file.as_file().metadata().expect("metadata").ino());
         let device = device_of(file.path());
         let me = std::process::id();
-        assert!(holds_another(me, device, ino));
+        assert!(has_other_writable_fd(me, device, ino));
         assert!(
-            !holds_another(me, (device.0, device.1 + 1), ino),
+            !has_other_writable_fd(me, (device.0, device.1 + 1), ino),
             "a file of another file system has the same number"
         );
         let readable = fs::File::open(file.path()).expect("open");
         let path = file.into_temp_path();
         assert!(
-            !holds_another(me, device, ino),
+            !has_other_writable_fd(me, device, ino),
             "a read-only descriptor does not count"
         );
         drop((readable, path));
@@ -411,7 +411,7 @@ mod tests {
         let writing = fs::File::from(std::os::fd::OwnedFd::from(writing));
         let ino = InodeId(writing.metadata().expect("metadata").ino());
         assert!(
-            !holds_another(me, device, ino),
+            !has_other_writable_fd(me, device, ino),
             "a pipe is no file of a mount"
         );
     }

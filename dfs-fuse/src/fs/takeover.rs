@@ -33,13 +33,13 @@ use dfs_common::{
 };
 
 use super::{
-    Fs,
+    FileSystem,
     backend::Backend,
-    changers::Changers,
-    dir::Order,
+    dirty_owners::HandleWriters,
+    dir::NameIndex,
     error::Error,
-    file::{Handle, Inherited, WriteOffset},
-    inode::Role,
+    file::{FileHandleState, InheritedVersion, WriteOffset},
+    inode::AccessMode,
 };
 
 // Kinds of ledger records; those below belong to `dfs-client`.
@@ -58,7 +58,7 @@ pub(super) const NAMES_BYTES: usize = RECORD_BYTES - 24;
 
 /// One record for the next process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum HandoverRecord {
+pub(crate) enum CheckpointRecord {
     /// A handle for reading.
     Read {
         handle: u64,
@@ -83,7 +83,7 @@ pub(crate) enum HandoverRecord {
     /// An inode that is being written, with the version that was published last.
     Changes {
         ino: InodeId,
-        is_unpublished: bool,
+        is_uncommitted: bool,
         is_changed: bool,
         /// Whether everything unpublished was appended with `O_APPEND`.
         is_only_appended: bool,
@@ -99,7 +99,7 @@ pub(crate) enum HandoverRecord {
     },
     /// An open directory.
     Directory { handle: u64, ino: InodeId },
-    /// A part of the names that an open directory has listed ([`Order`]). The last part is filled up with zeros.
+    /// A part of the names that an open directory has listed ([`NameIndex`]). The last part is filled up with zeros.
     Names {
         handle: u64,
         first: u64,
@@ -113,8 +113,8 @@ pub(crate) enum HandoverRecord {
 }
 
 /// An inode that the previous process was writing.
-struct Written {
-    loss: Loss,
+struct InheritedWrite {
+    loss: DataLoss,
     /// Whether something was written, published or not.
     is_changed: bool,
     /// The version that was published last, and the attributes.
@@ -124,7 +124,7 @@ struct Written {
 
 /// What was lost of a file with the previous process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Loss {
+enum DataLoss {
     None,
     /// Only what was appended to a published version.
     Appended,
@@ -186,7 +186,7 @@ impl LastAttr {
     }
 }
 
-impl HandoverRecord {
+impl CheckpointRecord {
     fn encode(self) -> Record {
         let none = None;
         let unknown = LastAttr::default();
@@ -208,7 +208,7 @@ impl HandoverRecord {
             } => (WRITE_KIND, handle, ino, appends, version, last),
             Self::Changes {
                 ino,
-                is_unpublished,
+                is_uncommitted,
                 is_changed,
                 version,
                 last,
@@ -217,7 +217,7 @@ impl HandoverRecord {
                 CHANGES_KIND,
                 u64::from(is_changed),
                 ino,
-                is_unpublished,
+                is_uncommitted,
                 version,
                 last,
             ),
@@ -320,12 +320,12 @@ impl HandoverRecord {
                 last,
             }),
             CHANGES_KIND => {
-                let is_unpublished = flag;
+                let is_uncommitted = flag;
                 let is_changed = handle != 0;
                 let is_only_appended = more;
                 Some(Self::Changes {
                     ino,
-                    is_unpublished,
+                    is_uncommitted,
                     is_changed,
                     is_only_appended,
                     version,
@@ -364,25 +364,25 @@ impl HandoverRecord {
 }
 
 /// Decodes the records that were found in the ledger.
-pub(crate) fn decode_all(found: InheritedRecords) -> Vec<(HandoverRecord, RecordGuard)> {
+pub(crate) fn decode_all(found: InheritedRecords) -> Vec<(CheckpointRecord, RecordGuard)> {
     found
         .into_iter()
-        .filter_map(|(entry, record)| Some((HandoverRecord::decode(&record)?, entry)))
+        .filter_map(|(entry, record)| Some((CheckpointRecord::decode(&record)?, entry)))
         .collect()
 }
 
 /// Keeps a record in the log; dropping it removes the record. Empty if the mount has no ledger.
 #[derive(Debug, Default)]
-pub(crate) struct HandoverEntry(Option<RecordGuard>);
+pub(crate) struct CheckpointEntry(Option<RecordGuard>);
 
-impl HandoverEntry {
+impl CheckpointEntry {
     /// Continues a record of the previous process.
     pub(crate) fn inherited(entry: RecordGuard) -> Self {
         Self(Some(entry))
     }
 
     /// Replaces the record.
-    pub(crate) fn set(&self, record: HandoverRecord) {
+    pub(crate) fn set(&self, record: CheckpointRecord) {
         // Never fails in practice: the ledger already has the memory for this record.
         if let Some(Err(error)) = self.0.as_ref().map(|entry| entry.set(&record.encode())) {
             tracing::error!(%error, ?record, "cannot update a checkpoint record; a takeover would restore stale state");
@@ -392,30 +392,30 @@ impl HandoverEntry {
 
 /// The records for the next process. Without a ledger nothing is recorded.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HandoverLog(Option<Arc<RecordFile>>);
+pub(crate) struct CheckpointLog(Option<Arc<RecordFile>>);
 
-impl HandoverLog {
-    pub(crate) fn new(ledger: Option<Arc<RecordFile>>) -> Self {
-        Self(ledger)
+impl CheckpointLog {
+    pub(crate) fn new(file: Option<Arc<RecordFile>>) -> Self {
+        Self(file)
     }
 
     /// Adds a record.
-    pub(crate) fn add(&self, record: HandoverRecord) -> Result<HandoverEntry, Error> {
+    pub(crate) fn add(&self, record: CheckpointRecord) -> Result<CheckpointEntry, Error> {
         let entry = self
             .0
             .as_ref()
-            .map(|ledger| ledger.put(&record.encode()))
+            .map(|file| file.put(&record.encode()))
             .transpose();
-        entry.map(HandoverEntry).map_err(|error: io::Error| {
+        entry.map(CheckpointEntry).map_err(|error: io::Error| {
             tracing::warn!(%error, "cannot open or lock a file: no memory for its checkpoint record");
-            Error::refused(libc::ENOMEM, "no memory for the checkpoint record")
+            Error::rejected(libc::ENOMEM, "no memory for the checkpoint record")
         })
     }
 
     /// Replaces the record of `entry`, which may be empty.
-    pub(super) fn keep(&self, entry: &mut HandoverEntry, record: HandoverRecord) {
+    pub(super) fn upsert(&self, entry: &mut CheckpointEntry, record: CheckpointRecord) {
         match (&entry.0, &self.0) {
-            (None, Some(ledger)) => match ledger.put(&record.encode()) {
+            (None, Some(file)) => match file.put(&record.encode()) {
                 Ok(new) => entry.0 = Some(new),
                 Err(error) => tracing::debug!(%error, ?record, "cannot add a checkpoint record"),
             },
@@ -424,36 +424,36 @@ impl HandoverLog {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Continues with the open files and directories of the previous process. New handles get numbers from `first` on.
     /// `is_orderly` tells whether that process left in good order.
     pub(crate) fn inherit(
         &self,
-        records: Vec<(HandoverRecord, RecordGuard)>,
+        records: Vec<(CheckpointRecord, RecordGuard)>,
         first: u64,
-        is_orderly: bool,
+        clean_shutdown: bool,
     ) {
         self.handles.continue_at(first);
         self.dirs.continue_at(first);
-        let written: HashMap<InodeId, Written> = records
+        let written: HashMap<InodeId, InheritedWrite> = records
             .iter()
             .filter_map(|(record, _)| match *record {
-                HandoverRecord::Changes {
+                CheckpointRecord::Changes {
                     ino,
-                    is_unpublished,
+                    is_uncommitted,
                     is_changed,
                     is_only_appended,
                     version,
                     last,
                 } => {
-                    let loss = match (is_unpublished, is_only_appended && version.is_some()) {
-                        (false, _) => Loss::None,
-                        (true, true) => Loss::Appended,
-                        (true, false) => Loss::Content,
+                    let loss = match (is_uncommitted, is_only_appended && version.is_some()) {
+                        (false, _) => DataLoss::None,
+                        (true, true) => DataLoss::Appended,
+                        (true, false) => DataLoss::Content,
                     };
                     Some((
                         ino,
-                        Written {
+                        InheritedWrite {
                             loss,
                             is_changed,
                             version,
@@ -464,52 +464,52 @@ impl<B: Backend> Fs<B> {
                 _ => None,
             })
             .collect();
-        let loss = |ino: InodeId| written.get(&ino).map_or(Loss::None, |written| written.loss);
+        let loss = |ino: InodeId| written.get(&ino).map_or(DataLoss::None, |written| written.loss);
         // A process that died may have recorded only some of the names.
-        let mut orders = if is_orderly {
-            listed(&records)
+        let mut orders = if clean_shutdown {
+            name_indexes(&records)
         } else {
             BTreeMap::new()
         };
         let mut changes = Vec::new();
         for (record, entry) in records {
             match record {
-                HandoverRecord::Names { .. } => {}
-                HandoverRecord::Root { ino, last } => {
-                    *self.df.root.lock() =
-                        (Some(last.directory(ino)), HandoverEntry::inherited(entry));
+                CheckpointRecord::Names { .. } => {}
+                CheckpointRecord::Root { ino, last } => {
+                    *self.statfs_cache.root.lock() =
+                        (Some(last.directory(ino)), CheckpointEntry::inherited(entry));
                 }
-                HandoverRecord::Space(space) => {
-                    *self.df.space.lock() = (space, HandoverEntry::inherited(entry))
+                CheckpointRecord::Space(space) => {
+                    *self.statfs_cache.space.lock() = (space, CheckpointEntry::inherited(entry))
                 }
-                HandoverRecord::Directory { handle, ino } => {
+                CheckpointRecord::Directory { handle, ino } => {
                     let order = orders.remove(&handle).unwrap_or_default();
-                    self.inherit_dir((ino, handle), order, HandoverEntry::inherited(entry));
+                    self.inherit_dir((ino, handle), order, CheckpointEntry::inherited(entry));
                 }
-                HandoverRecord::Lock { handle, owner } => {
+                CheckpointRecord::Lock { handle, owner } => {
                     self.lock_owners
                         .lock()
-                        .inherit(handle, owner, HandoverEntry::inherited(entry));
+                        .inherit(handle, owner, CheckpointEntry::inherited(entry));
                 }
-                HandoverRecord::Changes { .. } => changes.push(entry),
-                HandoverRecord::Read {
+                CheckpointRecord::Changes { .. } => changes.push(entry),
+                CheckpointRecord::Read {
                     handle,
                     ino,
                     version: None,
                     ..
-                } if loss(ino) != Loss::None => {
+                } if loss(ino) != DataLoss::None => {
                     self.inherit_lost(handle, ino, entry);
                 }
-                HandoverRecord::Write {
+                CheckpointRecord::Write {
                     handle,
                     ino,
                     appends,
                     ..
-                } if loss(ino) == Loss::Content || loss(ino) == Loss::Appended && !appends => {
+                } if loss(ino) == DataLoss::Content || loss(ino) == DataLoss::Appended && !appends => {
                     self.inherit_lost(handle, ino, entry);
                 }
-                HandoverRecord::Lost { handle, ino } => self.inherit_lost(handle, ino, entry),
-                HandoverRecord::Read {
+                CheckpointRecord::Lost { handle, ino } => self.inherit_lost(handle, ino, entry),
+                CheckpointRecord::Read {
                     handle,
                     ino,
                     version,
@@ -520,7 +520,7 @@ impl<B: Backend> Fs<B> {
                         version.map(|version| self.inherit_version(ino, version, last, is_cached));
                     self.inherit_reader(handle, ino, inherited, entry);
                 }
-                HandoverRecord::Write {
+                CheckpointRecord::Write {
                     handle,
                     ino,
                     appends,
@@ -534,11 +534,11 @@ impl<B: Backend> Fs<B> {
                         .filter(|written| written.is_changed || version.is_none());
                     let (version, last) =
                         latest.map_or((version, last), |latest| (latest.version, latest.last));
-                    let inode = self.inodes.acquire(ino, Role::Write);
-                    self.pages.lock().soil(ino);
-                    let recorded = HandoverEntry::inherited(entry);
-                    let misses_append = misses_append || loss(ino) == Loss::Appended;
-                    recorded.set(HandoverRecord::Write {
+                    let inode = self.inodes.acquire(ino, AccessMode::Write);
+                    self.pages.lock().mark_stale(ino);
+                    let recorded = CheckpointEntry::inherited(entry);
+                    let misses_append = misses_append || loss(ino) == DataLoss::Appended;
+                    recorded.set(CheckpointRecord::Write {
                         handle,
                         ino,
                         appends,
@@ -557,21 +557,21 @@ impl<B: Backend> Fs<B> {
                         inode.set_failed(
                             handle,
                             WriteOffset::End,
-                            &Error::refused(libc::EIO, lost),
+                            &Error::rejected(libc::EIO, lost),
                         );
                     }
                     if let Some(version) = version {
-                        inode.keep_inherited(
+                        inode.pin_inherited(
                             handle,
                             self.inherit_version(ino, version, last, false),
                         );
                     }
-                    let changers = Changers::default();
+                    let changers = HandleWriters::default();
                     self.handles.insert(
                         handle,
-                        Handle::Write {
+                        FileHandleState::Write {
                             inode,
-                            changers,
+                            writers: changers,
                             number: handle,
                             appends,
                             recorded,
@@ -590,8 +590,8 @@ impl<B: Backend> Fs<B> {
         version: FileId,
         last: LastAttr,
         is_cached: bool,
-    ) -> Inherited<B> {
-        Inherited {
+    ) -> InheritedVersion<B> {
+        InheritedVersion {
             last: last.attr(ino, version),
             version,
             is_cached,
@@ -603,20 +603,20 @@ impl<B: Backend> Fs<B> {
         &self,
         handle: u64,
         ino: InodeId,
-        inherited: Option<Inherited<B>>,
+        inherited: Option<InheritedVersion<B>>,
         entry: RecordGuard,
     ) {
-        let inode = self.inodes.acquire(ino, Role::Read);
+        let inode = self.inodes.acquire(ino, AccessMode::Read);
         if let Some(inherited) = inherited.as_ref().filter(|inherited| inherited.is_cached) {
             // The kernel has cached pages of this version, and will cache more.
             self.pages.lock().open(ino, inherited.version);
         }
-        let recorded = HandoverEntry::inherited(entry);
+        let recorded = CheckpointEntry::inherited(entry);
         let is_unconfirmed = AtomicBool::new(false);
         let version = OnceLock::new();
         self.handles.insert(
             handle,
-            Handle::Read {
+            FileHandleState::Read {
                 inode,
                 version,
                 is_unconfirmed,
@@ -629,9 +629,9 @@ impl<B: Backend> Fs<B> {
 
     fn inherit_lost(&self, handle: u64, ino: InodeId, entry: RecordGuard) {
         // Also for a write handle: it cannot write any more, and closing it must not publish anything.
-        let inode = self.inodes.acquire(ino, Role::Read);
-        let recorded = HandoverEntry::inherited(entry);
-        recorded.set(HandoverRecord::Lost { handle, ino });
+        let inode = self.inodes.acquire(ino, AccessMode::Read);
+        let recorded = CheckpointEntry::inherited(entry);
+        recorded.set(CheckpointRecord::Lost { handle, ino });
         tracing::warn!(
             ino = ino.0,
             handle,
@@ -639,7 +639,7 @@ impl<B: Backend> Fs<B> {
         );
         self.handles.insert(
             handle,
-            Handle::Lost {
+            FileHandleState::Lost {
                 inode,
                 _recorded: recorded,
             },
@@ -648,10 +648,10 @@ impl<B: Backend> Fs<B> {
 }
 
 /// The names that the open directories have listed, by handle.
-fn listed(records: &[(HandoverRecord, RecordGuard)]) -> BTreeMap<u64, Order> {
+fn name_indexes(records: &[(CheckpointRecord, RecordGuard)]) -> BTreeMap<u64, NameIndex> {
     let mut parts = BTreeMap::new();
     for (record, _) in records {
-        if let HandoverRecord::Names {
+        if let CheckpointRecord::Names {
             handle,
             first,
             part,
@@ -675,7 +675,7 @@ fn listed(records: &[(HandoverRecord, RecordGuard)]) -> BTreeMap<u64, Order> {
                 .rposition(|byte| *byte != 0)
                 .map_or(0, |last| last + 1),
         );
-        Order::of(first, text)
+        NameIndex::from_parts(first, text)
     };
     texts
         .into_iter()
@@ -697,21 +697,21 @@ mod tests {
             mtime_ns: -5,
         };
         for record in [
-            HandoverRecord::Read {
+            CheckpointRecord::Read {
                 handle: 5,
                 ino,
                 version: Some(FileId([3; 16])),
                 is_cached: true,
                 last,
             },
-            HandoverRecord::Read {
+            CheckpointRecord::Read {
                 handle: 5,
                 ino,
                 version: None,
                 is_cached: false,
                 last: LastAttr::default(),
             },
-            HandoverRecord::Write {
+            CheckpointRecord::Write {
                 handle: u64::MAX,
                 ino,
                 appends: true,
@@ -719,7 +719,7 @@ mod tests {
                 version: Some(FileId([3; 16])),
                 last,
             },
-            HandoverRecord::Write {
+            CheckpointRecord::Write {
                 handle: 5,
                 ino,
                 appends: false,
@@ -727,43 +727,43 @@ mod tests {
                 version: None,
                 last,
             },
-            HandoverRecord::Changes {
+            CheckpointRecord::Changes {
                 ino,
-                is_unpublished: true,
+                is_uncommitted: true,
                 is_changed: true,
                 is_only_appended: false,
                 version: Some(FileId([4; 16])),
                 last,
             },
-            HandoverRecord::Changes {
+            CheckpointRecord::Changes {
                 ino,
-                is_unpublished: true,
+                is_uncommitted: true,
                 is_changed: false,
                 is_only_appended: true,
                 version: None,
                 last,
             },
-            HandoverRecord::Lost {
+            CheckpointRecord::Lost {
                 handle: 1 << 40,
                 ino,
             },
-            HandoverRecord::Lock {
+            CheckpointRecord::Lock {
                 handle: 6,
                 owner: (ino, LockClass::Record, u64::MAX),
             },
-            HandoverRecord::Lock {
+            CheckpointRecord::Lock {
                 handle: 6,
                 owner: (ino, LockClass::Flock, 1),
             },
-            HandoverRecord::Directory { handle: 7, ino },
-            HandoverRecord::Names {
+            CheckpointRecord::Directory { handle: 7, ino },
+            CheckpointRecord::Names {
                 handle: 7,
                 first: 1 << 33,
                 part: 9,
                 text: [b'n'; NAMES_BYTES],
             },
-            HandoverRecord::Root { ino, last },
-            HandoverRecord::Space(StatFs {
+            CheckpointRecord::Root { ino, last },
+            CheckpointRecord::Space(StatFs {
                 capacity_bytes: 1,
                 used_bytes: 2,
                 available_bytes: u64::MAX,
@@ -771,10 +771,10 @@ mod tests {
                 replication: 5,
             }),
         ] {
-            assert_eq!(HandoverRecord::decode(&record.encode()), Some(record));
+            assert_eq!(CheckpointRecord::decode(&record.encode()), Some(record));
         }
         let mut unknown = [0; RECORD_BYTES];
         unknown[0] = 200;
-        assert_eq!(HandoverRecord::decode(&unknown), None);
+        assert_eq!(CheckpointRecord::decode(&unknown), None);
     }
 }

@@ -14,12 +14,12 @@ use dfs_common::InodeId;
 /// Names by directory and by inode. Each inode has one name here; further hard links of an
 /// uncommitted file are not listed.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct CreatedNames {
     by_parent: HashMap<InodeId, BTreeMap<Vec<u8>, InodeId>>,
     by_ino: HashMap<InodeId, (InodeId, Vec<u8>)>,
 }
 
-impl Names {
+impl CreatedNames {
     /// Adds `ino`, which was created as `name`.
     pub(crate) fn insert(&mut self, parent: InodeId, name: &[u8], ino: InodeId) {
         self.by_parent
@@ -30,20 +30,20 @@ impl Names {
     }
 
     /// Directory and name of an inode.
-    pub(crate) fn of(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
+    pub(crate) fn name_of(&self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
         self.by_ino.get(&ino).cloned()
     }
 
     /// Removes `ino`, which was committed or closed; returns its directory.
-    pub(crate) fn settle(&mut self, ino: InodeId) -> Option<InodeId> {
+    pub(crate) fn remove_inode(&mut self, ino: InodeId) -> Option<InodeId> {
         let (parent, name) = self.by_ino.remove(&ino)?;
-        self.forget_name(parent, &name);
+        self.remove_name(parent, &name);
         Some(parent)
     }
 
     /// Removes a name; returns its inode.
     pub(crate) fn remove(&mut self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
-        let ino = self.forget_name(parent, name)?;
+        let ino = self.remove_name(parent, name)?;
         self.by_ino.remove(&ino);
         Some(ino)
     }
@@ -95,11 +95,11 @@ impl Names {
     }
 
     /// Whether the directory contains any of the names.
-    pub(crate) fn are_in(&self, parent: InodeId) -> bool {
+    pub(crate) fn contains_dir(&self, parent: InodeId) -> bool {
         self.by_parent.contains_key(&parent)
     }
 
-    fn forget_name(&mut self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+    fn remove_name(&mut self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         let names = self.by_parent.get_mut(&parent)?;
         let ino = names.remove(name);
         if names.is_empty() {
@@ -115,7 +115,7 @@ mod tests {
 
     const DIR: InodeId = InodeId(1);
 
-    fn names(pending: &Names, after: &[u8], last: Option<&[u8]>) -> Vec<Vec<u8>> {
+    fn names(pending: &CreatedNames, after: &[u8], last: Option<&[u8]>) -> Vec<Vec<u8>> {
         pending
             .between(DIR, after, last)
             .into_iter()
@@ -124,8 +124,8 @@ mod tests {
     }
 
     #[test]
-    fn names_between_two_others() {
-        let mut pending = Names::default();
+    fn range_query_is_half_open() {
+        let mut pending = CreatedNames::default();
         for (name, ino) in [(&b"a"[..], 2), (b"c", 3), (b"e", 4)] {
             pending.insert(DIR, name, InodeId(ino));
         }
@@ -133,13 +133,13 @@ mod tests {
         assert_eq!(names(&pending, b"a", Some(b"c")), [b"c"]);
         assert_eq!(names(&pending, b"c", None), [b"e"]);
         assert_eq!(names(&pending, b"e", Some(b"e")), [] as [Vec<u8>; 0]);
-        pending.settle(InodeId(3));
+        pending.remove_inode(InodeId(3));
         assert_eq!(names(&pending, b"", None), [b"a", b"e"]);
     }
 
     #[test]
     fn renames_move_replace_and_swap() {
-        let mut pending = Names::default();
+        let mut pending = CreatedNames::default();
         pending.insert(DIR, b"a", InodeId(2));
         pending.insert(DIR, b"b", InodeId(3));
         assert_eq!(pending.rename((DIR, b"a"), (DIR, b"b"), true), None);

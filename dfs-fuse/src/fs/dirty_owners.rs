@@ -4,18 +4,18 @@ use dfs_client::LockRequest;
 use dfs_common::{InodeId, lock::LockMode};
 use parking_lot::Mutex;
 
-use super::{Fs, backend::Backend, error::Error, file::Handle};
+use super::{FileSystem, backend::Backend, error::Error, file::FileHandleState};
 
 /// A process, as the kernel names it in requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Process {
+pub(crate) struct CallerId {
     /// The owner of its record locks. Only some requests contain it.
     pub(crate) owner: Option<u64>,
     /// The calling thread; 0 if it is in another PID namespace.
     pub(crate) thread: u32,
 }
 
-impl Process {
+impl CallerId {
     fn is(self, other: Self) -> bool {
         self.owner.is_some() && self.owner == other.owner
             || self.thread != 0 && self.thread == other.thread
@@ -24,21 +24,21 @@ impl Process {
 
 /// The processes that have changed a file through one handle.
 #[derive(Debug, Default)]
-pub(crate) struct Changers(Mutex<Known>);
+pub(crate) struct HandleWriters(Mutex<WriterHistory>);
 
 #[derive(Debug, Default)]
-struct Known {
-    last: Option<Process>,
+struct WriterHistory {
+    last: Option<CallerId>,
     /// Whether there was another one before, for example the parent of the last one.
     are_several: bool,
 }
 
-impl Changers {
-    fn add(&self, process: Process) {
+impl HandleWriters {
+    fn add(&self, process: CallerId) {
         let mut known = self.0.lock();
         let before = known.last;
         known.are_several |= before.is_some_and(|before| !before.is(process));
-        known.last = Some(Process {
+        known.last = Some(CallerId {
             owner: process.owner.or(before.and_then(|before| before.owner)),
             ..process
         });
@@ -51,10 +51,10 @@ impl Changers {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// To be called before `process` changes a file through `handle`.
-    pub(crate) fn note_changer(&self, handle: u64, process: Process) {
-        if let Ok(Handle::Write { changers, .. }) = self.handles.get(handle).as_deref() {
+    pub(crate) fn record_writer(&self, handle: u64, process: CallerId) {
+        if let Ok(FileHandleState::Write { writers: changers, .. }) = self.handles.get(handle).as_deref() {
             changers.add(process);
         }
     }
@@ -64,33 +64,33 @@ impl<B: Backend> Fs<B> {
     ///
     /// # Errors
     /// That could not be published. The program should keep its exclusive lock.
-    pub(crate) async fn publish_before_sharing(
+    pub(crate) async fn commit_before_downgrade(
         &self,
         handle: u64,
         ino: InodeId,
         request: LockRequest,
     ) -> Result<(), Error> {
         match request.kind == LockMode::Shared && self.backend.has_exclusive_lock(ino, request) {
-            true => self.publish_locked(handle).await,
+            true => self.commit_before_unlock(handle).await,
             false => Ok(()),
         }
     }
 
     /// To be called before the record locks of `owner` are released because it closes the file. If it was killed, what it
     /// has written under them is half done, and nobody else may continue with that. Its handle is released only later.
-    pub(super) fn leave_behind(&self, ino: InodeId, owner: u64) {
+    pub(super) fn abandon_changes(&self, ino: InodeId, owner: u64) {
         let Some(inode) = self.inodes.get(ino).filter(|inode| inode.was_killed()) else {
             return;
         };
         let left = self.handles.map(|handle| match handle {
-            Handle::Write {
+            FileHandleState::Write {
                 inode,
-                changers,
+                writers: changers,
                 number,
                 ..
             } if inode.ino == ino && changers.is_only(owner) => Some(*number),
             _ => None,
         });
-        inode.leave_changes(&left.into_iter().flatten().collect::<Vec<_>>());
+        inode.abandon_changes(&left.into_iter().flatten().collect::<Vec<_>>());
     }
 }

@@ -26,51 +26,51 @@ use tokio::{
 
 use super::{
     convert,
-    flights::{Asked, Flights, watch},
-    gate::{Gate, Inside},
+    inflight::{RequestContext, InflightRequests, cancel_on_signal},
+    quiesce::{QuiesceGate, QuiesceGuard},
     operation::Operation,
 };
-use crate::fs::{Found, Fs, cancellation, error::Error, file::WriteOffset};
+use crate::fs::{AttrReply, FileSystem, cancellation, error::Error, file::WriteOffset};
 
 /// The adapter between FUSE and the file system. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Adapter {
-    pub(super) fs: Arc<Fs<Client>>,
+pub(crate) struct FuseAdapter {
+    pub(super) fs: Arc<FileSystem<Client>>,
     dfs: Client,
     runtime: Handle,
-    pub(super) counters: Arc<Counters>,
-    flights: Arc<Flights>,
-    gate: Arc<Gate>,
+    pub(super) stats: Arc<RequestStats>,
+    inflight: Arc<InflightRequests>,
+    gate: Arc<QuiesceGate>,
     /// Whether the kernel handles locks locally.
     pub(super) has_local_locks: bool,
     /// Whether all resent requests can be executed, because the previous server shut down cleanly
     /// with none in progress.
-    pub(super) may_repeat: bool,
+    pub(super) replays_all: bool,
 }
 
 /// Request statistics of this server process.
 #[derive(Debug)]
-pub(crate) struct Counters {
+pub(crate) struct RequestStats {
     requests: AtomicU64,
-    refusals: AtomicU64,
-    failures: AtomicU64,
+    rejected: AtomicU64,
+    failed: AtomicU64,
     last_error: Mutex<Option<LastError>>,
     /// Request latency, by operation.
-    answered: LatencyFamily<[(&'static str, &'static str); 1]>,
+    latency: LatencyFamily<[(&'static str, &'static str); 1]>,
     /// `rejected` and `failed`, by operation.
     errors: Family<[(&'static str, &'static str); 2], Counter>,
     read_bytes: Counter,
     written_bytes: Counter,
 }
 
-impl Default for Counters {
+impl Default for RequestStats {
     fn default() -> Self {
         Self {
             requests: AtomicU64::new(0),
-            refusals: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
             last_error: Mutex::default(),
-            answered: latency_family(),
+            latency: latency_family(),
             errors: Family::default(),
             read_bytes: Counter::default(),
             written_bytes: Counter::default(),
@@ -78,7 +78,7 @@ impl Default for Counters {
     }
 }
 
-impl fmt::Display for Counters {
+impl fmt::Display for RequestStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (requests, refusals, failures) = self.counts();
         write!(
@@ -88,14 +88,14 @@ impl fmt::Display for Counters {
     }
 }
 
-impl Counters {
+impl RequestStats {
     /// Returns the numbers of all, rejected and failed requests.
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         (
             count(&self.requests),
-            count(&self.refusals),
-            count(&self.failures),
+            count(&self.rejected),
+            count(&self.failed),
         )
     }
 
@@ -109,7 +109,7 @@ impl Counters {
         registry.register(
             "dfs_mount_operation_duration_seconds",
             help,
-            self.answered.clone(),
+            self.latency.clone(),
         );
         let help = "FUSE requests that were rejected with an expected error such as ENOENT, or that \
          failed";
@@ -127,9 +127,9 @@ impl Counters {
     }
 
     /// Records the latency of a request received at `began`.
-    fn took(&self, operation: Operation, began: Instant) {
+    fn record_latency(&self, operation: Operation, began: Instant) {
         let label = [("operation", operation.name())];
-        self.answered
+        self.latency
             .get_or_create(&label)
             .observe(began.elapsed().as_secs_f64());
     }
@@ -153,10 +153,10 @@ impl Counters {
 
     /// Counts and logs the error of a request, and returns its errno. Request errors are logged
     /// only here.
-    pub(super) fn errno(&self, asked: Asked, error: &Error) -> Errno {
-        let operation = asked.operation.name();
-        let ino = asked.ino.0;
-        let outcome = if error.is_remarkable() {
+    pub(super) fn errno(&self, request: RequestContext, error: &Error) -> Errno {
+        let operation = request.operation.name();
+        let ino = request.ino.0;
+        let outcome = if error.is_unexpected() {
             "failed"
         } else {
             "refused"
@@ -164,29 +164,29 @@ impl Counters {
         self.errors
             .get_or_create(&[("operation", operation), ("outcome", outcome)])
             .inc();
-        if error.is_remarkable() {
-            self.failures.fetch_add(1, Ordering::Relaxed);
+        if error.is_unexpected() {
+            self.failed.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(operation, ino, %error, "operation failed");
             let at = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .unwrap_or_default();
-            let trouble = LastError {
+            let last_error = LastError {
                 operation: operation.to_owned(),
                 ino,
                 text: error.to_string(),
                 at_s: at.as_secs(),
             };
-            *self.last_error.lock() = Some(trouble);
+            *self.last_error.lock() = Some(last_error);
         } else {
-            self.refusals.fetch_add(1, Ordering::Relaxed);
+            self.rejected.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(operation, ino, %error, errno = error.errno(), "operation rejected");
         }
         Errno::from_i32(error.errno())
     }
 }
 
-pub(super) fn reply_entry(fs: &Fs<Client>, found: &Found, reply: ReplyEntry) {
-    let entry_ttl = fs.coherence().entry_ttl();
+pub(super) fn reply_entry(fs: &FileSystem<Client>, found: &AttrReply, reply: ReplyEntry) {
+    let entry_ttl = fs.cache().entry_ttl();
     reply.entry_with_ttls(
         &found.ttl,
         &entry_ttl,
@@ -195,10 +195,10 @@ pub(super) fn reply_entry(fs: &Fs<Client>, found: &Found, reply: ReplyEntry) {
     );
 }
 
-pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<Found, Errno>) + Send + 'static {
+pub(super) fn reply_attr(reply: ReplyAttr) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
         Ok(found) => reply.attr(&found.ttl, &convert::attr(&found.attr)),
-        Err(errno) => reply.error(super::of_inode(errno)),
+        Err(errno) => reply.error(super::stale_if_missing(errno)),
     }
 }
 
@@ -213,12 +213,12 @@ pub(super) fn reply_xattr(
             Ok(length) if length <= size => reply.data(&value),
             Ok(_) | Err(_) => reply.error(Errno::ERANGE),
         },
-        Err(errno) => reply.error(super::of_inode(errno)),
+        Err(errno) => reply.error(super::stale_if_missing(errno)),
     }
 }
 
 /// Whether an operation failed but may still take effect.
-pub(super) fn is_uncertain<T>(outcome: &Result<T, Error>) -> bool {
+pub(super) fn has_unknown_outcome<T>(outcome: &Result<T, Error>) -> bool {
     outcome
         .as_ref()
         .is_err_and(|error| error.errno() == libc::EIO)
@@ -226,19 +226,19 @@ pub(super) fn is_uncertain<T>(outcome: &Result<T, Error>) -> bool {
 
 /// The error for a resent request that is not idempotent.
 fn outcome_unknown() -> Error {
-    Error::refused(
+    Error::rejected(
         libc::EIO,
         "the previous FUSE server died during this request; the outcome is unknown",
     )
 }
 
 /// Cleanup for results that hold no resources.
-async fn forget<T>(_: T) {}
+async fn no_cleanup<T>(_: T) {}
 
 /// Completes after `limit`. With `transfers_data`, time during which a slow link makes progress is
 /// not counted.
-async fn late(dfs: &Client, limit: Duration, moves_chunks: bool) {
-    if moves_chunks {
+async fn request_timeout(dfs: &Client, limit: Duration, transfers_data: bool) {
+    if transfers_data {
         // The inner future never completes, so this returns at the timeout.
         let _ = dfs.stall_timeout(limit).wait(pending::<()>()).await;
     } else {
@@ -246,34 +246,34 @@ async fn late(dfs: &Client, limit: Duration, moves_chunks: bool) {
     }
 }
 
-impl Adapter {
+impl FuseAdapter {
     /// Creates an adapter for `fs`. Requests run on `runtime` and take at most a few times the
     /// client's deadline, or longer while a slow link makes progress.
     pub(crate) fn new(
-        fs: Arc<Fs<Client>>,
+        fs: Arc<FileSystem<Client>>,
         dfs: Client,
         runtime: Handle,
-        counters: Arc<Counters>,
+        stats: Arc<RequestStats>,
     ) -> Self {
-        let flights = Arc::default();
-        runtime.spawn(watch(Arc::downgrade(&flights)));
+        let inflight = Arc::default();
+        runtime.spawn(cancel_on_signal(Arc::downgrade(&inflight)));
         let gate = Arc::default();
         Self {
             fs,
             dfs,
             runtime,
-            counters,
-            flights,
+            stats,
+            inflight,
             gate,
             has_local_locks: false,
-            may_repeat: false,
+            replays_all: false,
         }
     }
 
     /// Allows all resent requests to be executed. Call this if the previous server shut down
     /// cleanly.
-    pub(crate) fn repeat_everything(&mut self) {
-        self.may_repeat = true;
+    pub(crate) fn allow_replay(&mut self) {
+        self.replays_all = true;
     }
 
     /// Sets whether the kernel handles locks locally.
@@ -282,54 +282,54 @@ impl Adapter {
     }
 
     /// The gate that every request passes.
-    pub(crate) fn gate(&self) -> Arc<Gate> {
+    pub(crate) fn gate(&self) -> Arc<QuiesceGate> {
         Arc::clone(&self.gate)
     }
 
     /// The requests that are currently blocked.
-    pub(crate) fn flights(&self) -> Arc<Flights> {
-        Arc::clone(&self.flights)
+    pub(crate) fn inflight(&self) -> Arc<InflightRequests> {
+        Arc::clone(&self.inflight)
     }
 
     /// Whether a previous server may already have executed this non-idempotent request.
-    fn is_uncertain_already(&self, asked: Asked) -> bool {
-        asked.is_resent && !asked.operation.can_be_repeated() && !self.may_repeat
+    fn is_unsafe_replay(&self, request: RequestContext) -> bool {
+        request.is_resent && !request.operation.is_idempotent() && !self.replays_all
     }
 
     /// Call before a write through `handle`. If the write is going to fail because its outcome is
     /// unknown, records the error on the handle, so that the next fsync or close reports it too.
-    pub(super) fn doubt_write(&self, asked: Asked, handle: u64, place: WriteOffset) {
-        if self.is_uncertain_already(asked) {
-            self.fs.fail(handle, place, &outcome_unknown());
+    pub(super) fn fail_unsafe_replay(&self, request: RequestContext, handle: u64, position: WriteOffset) {
+        if self.is_unsafe_replay(request) {
+            self.fs.fail_handle(handle, position, &outcome_unknown());
         }
     }
 
     /// Polls `work` on the request thread, moves it to the runtime if it is pending, and passes the
     /// result to `reply`.
-    pub(super) fn answer<T, W>(
+    pub(super) fn run_inline<T, W>(
         &self,
-        asked: Asked,
+        request: RequestContext,
         work: W,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) where
         T: Send + 'static,
         W: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let mut answer = Box::pin(self.answering(asked, work, forget, reply));
+        let mut future = Box::pin(self.request_future(request, work, no_cleanup, reply));
         let _runtime = self.runtime.enter();
         let first = catch_unwind(AssertUnwindSafe(|| {
-            answer
+            future
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()))
         }));
         match first {
-            Ok(poll) if poll.is_pending() => drop(self.runtime.spawn(answer)),
+            Ok(poll) if poll.is_pending() => drop(self.runtime.spawn(future)),
             Ok(_) => {}
             // Dropping the reply sends EIO. The mount continues.
             Err(_) => {
                 tracing::error!(
-                    asked.operation = asked.operation.name(),
-                    ino = asked.ino.0,
+                    asked.operation = request.operation.name(),
+                    ino = request.ino.0,
                     "request handler panicked"
                 )
             }
@@ -339,12 +339,12 @@ impl Adapter {
     /// Returns the result of `work` if it completes without blocking; otherwise drops `work`. Hold
     /// the guard until the reply is sent: after a takeover in between, the kernel would resend the
     /// request.
-    pub(super) fn at_once<T>(
+    pub(super) fn try_fast_path<T>(
         &self,
-        asked: Asked,
+        request: RequestContext,
         work: impl Future<Output = Option<Result<T, Error>>>,
-    ) -> Option<(Result<T, Errno>, Inside)> {
-        let inside = self.gate.try_enter()?;
+    ) -> Option<(Result<T, Errno>, QuiesceGuard)> {
+        let active = self.gate.try_enter()?;
         let _runtime = self.runtime.enter();
         let began = Instant::now();
         let work = std::pin::pin!(work);
@@ -353,44 +353,44 @@ impl Adapter {
         }));
         let outcome = match polled {
             Ok(Poll::Ready(outcome)) => {
-                outcome?.map_err(|error| self.counters.errno(asked, &error))
+                outcome?.map_err(|error| self.stats.errno(request, &error))
             }
             Ok(Poll::Pending) => return None,
             Err(_) => {
                 tracing::error!(
-                    asked.operation = asked.operation.name(),
-                    ino = asked.ino.0,
+                    asked.operation = request.operation.name(),
+                    ino = request.ino.0,
                     "request handler panicked"
                 );
                 Err(Errno::EIO)
             }
         };
-        self.counters.requests.fetch_add(1, Ordering::Relaxed);
-        self.counters.took(asked.operation, began);
-        Some((outcome, inside))
+        self.stats.requests.fetch_add(1, Ordering::Relaxed);
+        self.stats.record_latency(request.operation, began);
+        Some((outcome, active))
     }
 
     /// Spawns `work`, which needs an RPC, and passes the result to `reply`. Starting it on the
     /// request thread would cost a runtime wake-up for every message to another task.
-    pub(super) fn ask<T, W>(
+    pub(super) fn spawn<T, W>(
         &self,
-        asked: Asked,
+        request: RequestContext,
         work: W,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) where
         T: Send + 'static,
         W: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        self.ask_for(asked, work, forget, reply);
+        self.spawn_with_cleanup(request, work, no_cleanup, reply);
     }
 
     /// Like [`Self::spawn`]. If `work` succeeds after the request was cancelled, its result is
     /// passed to `cleanup`.
-    pub(super) fn ask_for<T, W, G, B>(
+    pub(super) fn spawn_with_cleanup<T, W, G, B>(
         &self,
-        asked: Asked,
+        request: RequestContext,
         work: W,
-        give_back: G,
+        cleanup: G,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) where
         T: Send + 'static,
@@ -400,15 +400,15 @@ impl Adapter {
     {
         drop(
             self.runtime
-                .spawn(self.answering(asked, work, give_back, reply)),
+                .spawn(self.request_future(request, work, cleanup, reply)),
         );
     }
 
-    fn answering<T, W, G, B>(
+    fn request_future<T, W, G, B>(
         &self,
-        asked: Asked,
+        request: RequestContext,
         work: W,
-        give_back: G,
+        cleanup: G,
         reply: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) -> impl Future<Output = ()> + Send + 'static
     where
@@ -418,97 +418,97 @@ impl Adapter {
         B: Future<Output = ()> + Send + 'static,
     {
         let dfs = self.dfs.clone();
-        let limit = asked.time_limit(self.dfs.options().deadline);
-        let counters = Arc::clone(&self.counters);
-        let flights = Arc::clone(&self.flights);
+        let limit = request.timeout(self.dfs.options().deadline);
+        let stats = Arc::clone(&self.stats);
+        let inflight = Arc::clone(&self.inflight);
         let fs = Arc::clone(&self.fs);
-        counters.requests.fetch_add(1, Ordering::Relaxed);
-        let timed = Arc::clone(&counters);
+        stats.requests.fetch_add(1, Ordering::Relaxed);
+        let timed = Arc::clone(&stats);
         let began = Instant::now();
         let reply = move |outcome| {
-            timed.took(asked.operation, began);
+            timed.record_latency(request.operation, began);
             reply(outcome);
         };
         // Enter before spawning, so that closing the gate also waits for requests that have not
         // started yet. Blocking lock requests are exempt: they may wait forever, and they continue
         // in the next server.
         let gate = Arc::clone(&self.gate);
-        let waits_for_lock = asked.operation == Operation::SetlkWait;
-        let inside = if waits_for_lock {
+        let waits_for_lock = request.operation == Operation::SetlkWait;
+        let active = if waits_for_lock {
             None
         } else {
             gate.try_enter()
         };
-        let is_uncertain_already = self.is_uncertain_already(asked);
+        let is_unsafe_replay = self.is_unsafe_replay(request);
         async move {
-            let _inside = match inside {
+            let _active = match active {
                 None if !waits_for_lock => Some(gate.enter().await),
-                inside => inside,
+                active => active,
             };
-            if is_uncertain_already {
-                fs.doubt();
-                return reply(Err(counters.errno(asked, &outcome_unknown())));
+            if is_unsafe_replay {
+                fs.invalidate_all();
+                return reply(Err(stats.errno(request, &outcome_unknown())));
             }
-            let answered = Arc::new(AtomicBool::new(false));
-            let mut work = std::pin::pin!(cancellation::scope(Arc::clone(&answered), work));
+            let cancelled = Arc::new(AtomicBool::new(false));
+            let mut work = std::pin::pin!(cancellation::scope(Arc::clone(&cancelled), work));
             // Most requests complete without blocking and are never registered as in flight.
             let outcome = match poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await {
                 Poll::Ready(outcome) => Ok(outcome),
                 Poll::Pending => {
-                    let mut guard = flights.begin(asked);
+                    let mut guard = inflight.register(request);
                     tokio::select! {
                         biased;
                         outcome = work.as_mut() => Ok(outcome),
-                        why = guard.ended() => Err(why.error()),
-                        () = late(&dfs, limit, asked.operation.moves_chunks()) => Err(Error::Late(limit)),
+                        why = guard.cancelled() => Err(why.error()),
+                        () = request_timeout(&dfs, limit, request.operation.transfers_data()) => Err(Error::TimedOut(limit)),
                     }
                 }
             };
-            if asked.operation.changes_names()
-                && outcome.as_ref().map_or_else(|_| true, is_uncertain)
+            if request.operation.changes_names()
+                && outcome.as_ref().map_or_else(|_| true, has_unknown_outcome)
             {
-                fs.doubt();
+                fs.invalidate_all();
             }
             match outcome {
-                Ok(outcome) => reply(outcome.map_err(|error| counters.errno(asked, &error))),
+                Ok(outcome) => reply(outcome.map_err(|error| stats.errno(request, &error))),
                 Err(error) => {
-                    answered.store(true, Ordering::Release);
-                    reply(Err(counters.errno(asked, &error)));
-                    let late = match asked.operation.outlives_answer() {
+                    cancelled.store(true, Ordering::Release);
+                    reply(Err(stats.errno(request, &error)));
+                    let request_timeout = match request.operation.survives_cancellation() {
                         // Run to completion, which the RPC deadlines guarantee. Otherwise a handle
                         // or lock would leak.
-                        true if asked.operation.counts_handles() => work.await.ok(),
+                        true if request.operation.counts_handles() => work.await.ok(),
                         true => timeout(limit, work).await.ok().and_then(Result::ok),
                         false => None,
                     };
-                    if let Some(unclaimed) = late {
-                        give_back(unclaimed).await;
-                    } else if asked.operation.changes_names() {
+                    if let Some(unclaimed) = request_timeout {
+                        cleanup(unclaimed).await;
+                    } else if request.operation.changes_names() {
                         // An unacknowledged attempt may have taken effect since the first
                         // invalidation.
-                        fs.doubt();
+                        fs.invalidate_all();
                     }
                 }
             }
         }
     }
 
-    pub(super) fn entry<W>(&self, asked: Asked, work: W, reply: ReplyEntry)
+    pub(super) fn spawn_entry<W>(&self, request: RequestContext, work: W, reply: ReplyEntry)
     where
-        W: Future<Output = Result<Found, Error>> + Send + 'static,
+        W: Future<Output = Result<AttrReply, Error>> + Send + 'static,
     {
         let fs = Arc::clone(&self.fs);
-        self.ask(asked, work, move |outcome| match outcome {
+        self.spawn(request, work, move |outcome| match outcome {
             Ok(found) => reply_entry(&fs, &found, reply),
             Err(errno) => reply.error(errno),
         });
     }
 
-    pub(super) fn empty<W>(&self, asked: Asked, work: W, reply: ReplyEmpty)
+    pub(super) fn spawn_empty<W>(&self, request: RequestContext, work: W, reply: ReplyEmpty)
     where
         W: Future<Output = Result<(), Error>> + Send + 'static,
     {
-        self.ask(asked, work, move |outcome| match outcome {
+        self.spawn(request, work, move |outcome| match outcome {
             Ok(()) => reply.ok(),
             Err(errno) => reply.error(errno),
         });
@@ -521,39 +521,39 @@ mod tests {
     use fuser::INodeNo;
 
     use super::*;
-    use crate::fs::{self, handover::HandoverLog};
+    use crate::fs::{self, takeover::CheckpointLog};
 
     #[tokio::test]
-    async fn no_process_takes_over_before_the_kernel_has_the_answer_to_a_write() {
+    async fn quiesce_waits_for_fast_path_write_reply() {
         // Nothing is sent to the cluster.
         let options = dfs_client::Options::new(vec!["127.0.0.1:1".to_owned()]);
         let dfs = Client::connect_lazy(options).await.expect("valid options");
-        let options = fs::Options {
+        let options = fs::MountOptions {
             root: InodeId::ROOT,
             write_once: false,
-            cache_ttl: Duration::ZERO,
+            attr_timeout: Duration::ZERO,
             keeps_killed: false,
         };
-        let fs = Arc::new(Fs::new(dfs.clone(), options, HandoverLog::default()));
-        let adapter = Adapter::new(fs, dfs, Handle::current(), Arc::default());
-        let asked = Asked {
+        let fs = Arc::new(FileSystem::new(dfs.clone(), options, CheckpointLog::default()));
+        let adapter = FuseAdapter::new(fs, dfs, Handle::current(), Arc::default());
+        let request = RequestContext {
             operation: Operation::Append,
             ino: INodeNo(2),
             pid: 0,
             is_resent: false,
         };
-        let (outcome, inside) = adapter
-            .at_once(asked, async { Some(Ok(())) })
+        let (outcome, active) = adapter
+            .try_fast_path(request, async { Some(Ok(())) })
             .expect("the write does not block");
         outcome.expect("written");
         assert!(
-            !adapter.gate().shut(Duration::from_millis(10)).await,
+            !adapter.gate().close(Duration::from_millis(10)).await,
             "the reply has not been sent"
         );
-        drop(inside);
-        assert!(adapter.gate().shut(Duration::from_secs(60)).await);
+        drop(active);
+        assert!(adapter.gate().close(Duration::from_secs(60)).await);
         assert!(
-            adapter.at_once(asked, async { Some(Ok(())) }).is_none(),
+            adapter.try_fast_path(request, async { Some(Ok(())) }).is_none(),
             "the write is left to the next server"
         );
     }

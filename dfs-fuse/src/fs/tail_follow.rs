@@ -18,12 +18,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::timeout;
 
 use super::{
-    Fs,
-    backend::{Backend, Outcome, VersionReader, VersionWriter as _},
-    coherence::Mark,
+    FileSystem,
+    backend::{Backend, ClientResult, VersionReader, VersionWriter as _},
+    cache_lease::ChangeSeq,
     error::Error,
-    file::Handle,
-    handover::{HandoverRecord, LastAttr},
+    file::FileHandleState,
+    takeover::{CheckpointRecord, LastAttr},
     inode::{OpenInode, reader_version},
 };
 
@@ -32,7 +32,7 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The version of one or more read handles. All handles that use the kernel's page cache share one, because they share
 /// the pages.
-pub(crate) struct Version<R> {
+pub(crate) struct ReadVersion<R> {
     reader: RwLock<Arc<R>>,
     /// Whether the handles use the kernel's page cache.
     is_cached: bool,
@@ -40,18 +40,18 @@ pub(crate) struct Version<R> {
     unrelated: Mutex<Option<FileId>>,
     following: tokio::sync::Mutex<()>,
     /// Changes that were known when the latest version was last requested.
-    asked: Mutex<Mark>,
+    requested_at: Mutex<ChangeSeq>,
 }
 
-impl<R: VersionReader> Version<R> {
+impl<R: VersionReader> ReadVersion<R> {
     /// `reader` was requested at `asked`.
-    pub(crate) fn new(reader: Arc<R>, is_cached: bool, asked: Mark) -> Self {
+    pub(crate) fn new(reader: Arc<R>, is_cached: bool, requested_at: ChangeSeq) -> Self {
         Self {
             reader: RwLock::new(reader),
             is_cached,
             unrelated: Mutex::default(),
             following: tokio::sync::Mutex::default(),
-            asked: Mutex::new(asked),
+            requested_at: Mutex::new(requested_at),
         }
     }
 
@@ -77,18 +77,18 @@ impl<R: VersionReader> Version<R> {
     }
 
     /// Changes that were known when the latest version was last requested.
-    pub(crate) fn asked(&self) -> Mark {
-        *self.asked.lock()
+    pub(crate) fn requested_at(&self) -> ChangeSeq {
+        *self.requested_at.lock()
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// Lets the readers of `version` continue with the latest version if that only appends to their own. `current` is
     /// the id of the latest version as far as it is known. After an error the readers keep their version.
     pub(crate) async fn follow(
         &self,
         ino: InodeId,
-        version: &Version<B::Reader>,
+        version: &ReadVersion<B::Reader>,
         current: Option<FileId>,
     ) {
         let _alone = version.following.lock().await;
@@ -101,7 +101,7 @@ impl<B: Backend> Fs<B> {
             return;
         };
         let old = version.reader();
-        let mark = self.coherence.mark();
+        let seq = self.cache.change_seq();
         let new = match inode.open_latest(&self.backend).await {
             Ok(new) => new,
             Err(error) => {
@@ -109,14 +109,14 @@ impl<B: Backend> Fs<B> {
                 return;
             }
         };
-        *version.asked.lock() = mark;
+        *version.requested_at.lock() = seq;
         let Some((new, _)) = new else { return };
         let old_id = old.layout().file_id();
         let new_id = new.layout().file_id();
         if old_id == new_id || *version.unrelated.lock() == Some(new_id) {
             return;
         }
-        match continues(&*old, &*new).await {
+        match is_prefix_of(&*old, &*new).await {
             Ok(true) => {
                 let mut pages = self.pages.lock();
                 if version.is_cached {
@@ -125,10 +125,10 @@ impl<B: Backend> Fs<B> {
                 *version.reader.write() = if version.is_cached {
                     new
                 } else {
-                    OpenInode::<B>::apart(new)
+                    OpenInode::<B>::clone_cursor(new)
                 };
                 drop(pages);
-                self.record_followed(version);
+                self.checkpoint_followers(version);
             }
             Ok(false) => *version.unrelated.lock() = Some(new_id),
             Err(error) => tracing::debug!(ino = ino.0, %error, "cannot advance a reader to the latest version"),
@@ -136,7 +136,7 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// To be called before the kernel gets the attributes `attr`.
     ///
     /// The kernel has one size for each inode. If it gets a larger size, readers with a cached version see its last
@@ -144,7 +144,7 @@ impl<B: Backend> Fs<B> {
     /// after it has taken a new size. So before it learns of a larger one, this function lets the readers continue with
     /// the longer version if possible, drops the page, and sets the new size by storing the last byte of the file. From
     /// then on the kernel ignores attributes that it requested earlier.
-    pub(super) async fn make_way(&self, attr: &Attr) {
+    pub(super) async fn sync_kernel_size(&self, attr: &Attr) {
         let Some(inode) = self.inodes.get(attr.ino) else {
             return;
         };
@@ -160,7 +160,7 @@ impl<B: Backend> Fs<B> {
             // A read makes a writer fail whose session has ended, although everything may be published.
             let writer = inode
                 .writer_now()
-                .filter(|writer| writer.size() == size && !writer.has_ended());
+                .filter(|writer| writer.size() == size && !writer.is_session_expired());
             match known.filter(|known| *known < size)? {
                 known if version.size() == size => {
                     Some((known, version.reader().read_at(size - 1, 1).await))
@@ -180,8 +180,8 @@ impl<B: Backend> Fs<B> {
             Err(_) => (known.unwrap_or(size), None),
         };
         // Without this byte the kernel keeps the old size until it asks again.
-        self.coherence
-            .forget_bytes(attr.ino, known, last.map(|last| (size, last)))
+        self.cache
+            .invalidate_data(attr.ino, known, last.map(|last| (size, last)))
             .await;
         if last.is_some() {
             self.pages.lock().set_size(attr.ino, size);
@@ -189,14 +189,14 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// The writer, if it has appended something to the version of a reader and changed nothing else. Only for readers
     /// around the page cache: the cached pages end with what is published.
     pub(super) fn appending(
         inode: &OpenInode<B>,
-        version: &Version<B::Reader>,
+        version: &ReadVersion<B::Reader>,
     ) -> Option<Arc<B::Writer>> {
-        let works = |writer: &Arc<B::Writer>| writer.failure().is_none() && !writer.has_ended();
+        let works = |writer: &Arc<B::Writer>| writer.failure().is_none() && !writer.is_session_expired();
         let writer = inode.appends_to(version.id()).filter(works)?;
         (!version.is_cached() && writer.size() > version.size()).then_some(writer)
     }
@@ -205,7 +205,7 @@ impl<B: Backend> Fs<B> {
     pub(super) async fn read_version(
         &self,
         inode: &OpenInode<B>,
-        version: &Version<B::Reader>,
+        version: &ReadVersion<B::Reader>,
         offset: u64,
         len: usize,
     ) -> Result<Vec<Bytes>, Error> {
@@ -234,9 +234,9 @@ impl<B: Backend> Fs<B> {
     }
 }
 
-impl<B: Backend> Handle<B> {
+impl<B: Backend> FileHandleState<B> {
     /// Records for the next process which version the handle reads.
-    pub(super) fn record_version(&self) {
+    pub(super) fn checkpoint(&self) {
         let last = || {
             self.inode()
                 .known_attr()
@@ -257,7 +257,7 @@ impl<B: Backend> Handle<B> {
                     let ino = inode.ino;
                     let id = version.id();
                     let is_cached = version.is_cached();
-                    recorded.set(HandoverRecord::Read {
+                    recorded.set(CheckpointRecord::Read {
                         handle,
                         ino,
                         version: Some(id),
@@ -288,7 +288,7 @@ impl<B: Backend> Handle<B> {
                     };
                     let appends = *appends;
                     let misses_append = inode.misses_append(handle);
-                    recorded.set(HandoverRecord::Write {
+                    recorded.set(CheckpointRecord::Write {
                         handle,
                         ino,
                         appends,
@@ -299,7 +299,7 @@ impl<B: Backend> Handle<B> {
                 }
                 // Checked again, because the handle may have failed in between.
                 if has_failed() {
-                    recorded.set(HandoverRecord::Lost { handle, ino });
+                    recorded.set(CheckpointRecord::Lost { handle, ino });
                 }
             }
             Self::Lost { .. } => {}
@@ -307,15 +307,15 @@ impl<B: Backend> Handle<B> {
     }
 }
 
-impl<B: Backend> Fs<B> {
+impl<B: Backend> FileSystem<B> {
     /// The version of a read handle.
-    pub(crate) async fn version_of(&self, handle: Option<u64>) -> Option<Arc<Version<B::Reader>>> {
+    pub(crate) async fn version_of(&self, handle: Option<u64>) -> Option<Arc<ReadVersion<B::Reader>>> {
         self.version(&*self.file(handle?).ok()?).await.ok()?
     }
 
     /// Opens the versions of an inode again that a previous process had open. If the inode has lost its name, only they
     /// know its attributes.
-    pub(super) async fn claim(&self, ino: InodeId) {
+    pub(super) async fn reopen_inherited(&self, ino: InodeId) {
         for handle in self
             .handles
             .all()
@@ -323,10 +323,10 @@ impl<B: Backend> Fs<B> {
             .filter(|handle| handle.inode().ino == ino)
         {
             let opened = match &*handle {
-                Handle::Write { number, .. } => {
-                    self.published_for(*number, &handle).await.map(drop)
+                FileHandleState::Write { number, .. } => {
+                    self.committed_for(*number, &handle).await.map(drop)
                 }
-                Handle::Read { .. } | Handle::Lost { .. } => self.version(&handle).await.map(drop),
+                FileHandleState::Read { .. } | FileHandleState::Lost { .. } => self.version(&handle).await.map(drop),
             };
             if let Err(error) = opened {
                 tracing::debug!(%ino, %error, "cannot reopen a version");
@@ -337,9 +337,9 @@ impl<B: Backend> Fs<B> {
     /// The version of a read handle. If a previous process had it open, it is opened again.
     pub(crate) async fn version(
         &self,
-        handle: &Handle<B>,
-    ) -> Result<Option<Arc<Version<B::Reader>>>, Error> {
-        let Handle::Read {
+        handle: &FileHandleState<B>,
+    ) -> Result<Option<Arc<ReadVersion<B::Reader>>>, Error> {
+        let FileHandleState::Read {
             inode,
             version,
             inherited,
@@ -351,21 +351,21 @@ impl<B: Backend> Fs<B> {
         let (None, Some(inherited)) = (version.get(), inherited) else {
             return Ok(version.get().cloned());
         };
-        let mark = self.coherence.mark();
+        let seq = self.cache.change_seq();
         let reader = inode.join(
-            self.open_again(inode, inherited.version, inherited.last.clone())
+            self.reopen_version(inode, inherited.version, inherited.last.clone())
                 .await?,
         );
         // If two calls get here at the same time, the first version is kept and the other one closed.
         let opened = match inherited.is_cached {
-            true => inode.share(reader, mark),
-            false => Arc::new(Version::new(OpenInode::<B>::apart(reader), false, mark)),
+            true => inode.share(reader, seq),
+            false => Arc::new(ReadVersion::new(OpenInode::<B>::clone_cursor(reader), false, seq)),
         };
         Ok(Some(Arc::clone(version.get_or_init(|| opened))))
     }
 
     /// Opens a version by its id, so that it does not matter whether it is still the latest one or has a name.
-    pub(super) async fn open_again(
+    pub(super) async fn reopen_version(
         &self,
         inode: &OpenInode<B>,
         version: FileId,
@@ -374,7 +374,7 @@ impl<B: Backend> Fs<B> {
         let opened = self.backend.open_version(version, last).await;
         let reader = opened.map_err(|error| match error.code {
             ErrorCode::NotFound | ErrorCode::VersionDeleted => {
-                Error::refused(libc::EIO, "the open version has been deleted")
+                Error::rejected(libc::EIO, "the open version has been deleted")
             }
             _ => error.into(),
         })?;
@@ -382,21 +382,21 @@ impl<B: Backend> Fs<B> {
         Ok(reader)
     }
 
-    fn record_followed(&self, followed: &Version<B::Reader>) {
+    fn checkpoint_followers(&self, followed: &ReadVersion<B::Reader>) {
         for handle in self.handles.all() {
-            if let Handle::Read { version, .. } = &*handle
+            if let FileHandleState::Read { version, .. } = &*handle
                 && version
                     .get()
                     .is_some_and(|version| std::ptr::eq(&**version, followed))
             {
-                handle.record_version();
+                handle.checkpoint();
             }
         }
     }
 }
 
 /// Whether `new` starts with the whole content of `old`.
-async fn continues<R: VersionReader>(old: &R, new: &R) -> Outcome<bool> {
+async fn is_prefix_of<R: VersionReader>(old: &R, new: &R) -> ClientResult<bool> {
     let Layout::Replicated {
         size,
         chunk_size,

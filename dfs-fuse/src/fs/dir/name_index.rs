@@ -10,19 +10,19 @@ use dfs_client::DirEntry;
 use dfs_common::InodeId;
 use lru::LruCache;
 
-use crate::fs::coherence::Mark;
+use crate::fs::cache_lease::ChangeSeq;
 
 /// Maximum size of one index, bytes: about a million short names. Beyond it the older names are
 /// evicted, and the next opendir refetches the listing.
-const ORDER_BYTES_MAX: usize = 16 << 20;
+const INDEX_BYTES_MAX: usize = 16 << 20;
 /// Maximum total size of the indexes of cached listings, bytes.
-const LISTED_BYTES_MAX: usize = 32 << 20;
+const LISTINGS_BYTES_MAX: usize = 32 << 20;
 /// Number of directories whose listings the kernel may cache. An evicted one is refetched.
-const LISTED_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
+const LISTINGS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 
 /// The names of one listing, in order.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Order {
+pub(crate) struct NameIndex {
     /// Position of the first indexed entry.
     first: u64,
     /// Position after the last indexed entry.
@@ -32,9 +32,9 @@ pub(crate) struct Order {
     text: Vec<u8>,
 }
 
-impl Order {
+impl NameIndex {
     /// Rebuilds an index from [`Self::first`] and [`Self::text`].
-    pub(crate) fn of(first: u64, text: Vec<u8>) -> Self {
+    pub(crate) fn from_parts(first: u64, text: Vec<u8>) -> Self {
         let end = first + text.iter().filter(|byte| **byte == 0).count() as u64;
         Self { first, end, text }
     }
@@ -65,8 +65,8 @@ impl Order {
     }
 
     /// Replaces everything from entry `index`, which follows the name `after`, with `entries`.
-    pub(super) fn go_on(&mut self, index: u64, after: &[u8], entries: &[DirEntry]) {
-        if self.text.len() > ORDER_BYTES_MAX || index < self.first {
+    pub(super) fn replace_from(&mut self, index: u64, after: &[u8], entries: &[DirEntry]) {
+        if self.text.len() > INDEX_BYTES_MAX || index < self.first {
             *self = Self {
                 first: index,
                 end: index,
@@ -98,30 +98,30 @@ impl Order {
 
 /// Directories whose listings the kernel may have cached, each with its change sequence number and
 /// name index.
-pub(crate) struct Listed {
-    listings: LruCache<InodeId, (Mark, Arc<Order>)>,
+pub(crate) struct CachedListings {
+    listings: LruCache<InodeId, (ChangeSeq, Arc<NameIndex>)>,
     /// Total size of the indexes, bytes.
     bytes: usize,
 }
 
-impl Listed {
+impl CachedListings {
     pub(crate) fn new() -> Self {
         Self {
-            listings: LruCache::new(LISTED_MAX),
+            listings: LruCache::new(LISTINGS_MAX),
             bytes: 0,
         }
     }
 
-    pub(super) fn get(&mut self, dir: InodeId) -> Option<(Mark, Arc<Order>)> {
+    pub(super) fn get(&mut self, dir: InodeId) -> Option<(ChangeSeq, Arc<NameIndex>)> {
         self.listings.get(&dir).cloned()
     }
 
-    pub(super) fn put(&mut self, dir: InodeId, since: Mark, order: Arc<Order>) {
+    pub(super) fn put(&mut self, dir: InodeId, since: ChangeSeq, order: Arc<NameIndex>) {
         self.bytes += order.text.len();
         if let Some((_, (_, replaced))) = self.listings.push(dir, (since, order)) {
             self.bytes -= replaced.text.len();
         }
-        while self.bytes > LISTED_BYTES_MAX
+        while self.bytes > LISTINGS_BYTES_MAX
             && let Some((_, (_, oldest))) = self.listings.pop_lru()
         {
             self.bytes -= oldest.text.len();
@@ -130,7 +130,7 @@ impl Listed {
 
     /// Replaces the index of a cached listing. If the index lacks the first names, the listing is
     /// evicted instead.
-    pub(super) fn set_order(&mut self, dir: InodeId, order: Option<Arc<Order>>) {
+    pub(super) fn set_index(&mut self, dir: InodeId, order: Option<Arc<NameIndex>>) {
         if let Some((since, old)) = self.listings.pop(&dir) {
             self.bytes -= old.text.len();
             if let Some(mut order) = order.filter(|order| order.first == 0) {
@@ -150,7 +150,7 @@ mod tests {
     use dfs_common::FileKind;
 
     use super::*;
-    use crate::fs::coherence::Coherence;
+    use crate::fs::cache_lease::CacheLease;
 
     fn entries(names: &[&str]) -> Vec<DirEntry> {
         let entry = |name: &&str| DirEntry {
@@ -162,7 +162,7 @@ mod tests {
         names.iter().map(entry).collect()
     }
 
-    fn known(order: &Order) -> Vec<Option<String>> {
+    fn known(order: &NameIndex) -> Vec<Option<String>> {
         (0..6)
             .map(|index| {
                 order
@@ -180,37 +180,37 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_is_found_until_the_listing_goes_on_before_it() {
-        let mut order = Order::default();
+    fn refetch_replaces_later_entries() {
+        let mut order = NameIndex::default();
         assert_eq!(
             known(&order),
             names([Some(""), None, None, None, None, None])
         );
-        order.go_on(0, b"", &entries(&["a", "bb", "c"]));
-        order.go_on(3, b"c", &entries(&["d"]));
+        order.replace_from(0, b"", &entries(&["a", "bb", "c"]));
+        order.replace_from(3, b"c", &entries(&["d"]));
         assert_eq!(
             known(&order),
             names([Some(""), Some("a"), Some("bb"), Some("c"), Some("d"), None])
         );
-        order.go_on(2, b"bb", &entries(&["x"]));
+        order.replace_from(2, b"bb", &entries(&["x"]));
         assert_eq!(
             known(&order),
             names([Some(""), Some("a"), Some("bb"), Some("x"), None, None])
         );
-        assert_eq!(Order::of(order.first(), order.text().to_vec()), order);
+        assert_eq!(NameIndex::from_parts(order.first(), order.text().to_vec()), order);
     }
 
     #[test]
-    fn of_a_very_long_listing_the_older_names_are_forgotten() {
-        let mut order = Order::default();
+    fn long_listing_evicts_oldest_names() {
+        let mut order = NameIndex::default();
         let name = "n".repeat(255);
         let page = entries(&[name.as_str(); 2048]);
         let mut index = 0;
         while order.first == 0 {
-            order.go_on(index, if index == 0 { b"" } else { name.as_bytes() }, &page);
+            order.replace_from(index, if index == 0 { b"" } else { name.as_bytes() }, &page);
             index += 2048;
         }
-        assert!(order.text.len() < ORDER_BYTES_MAX);
+        assert!(order.text.len() < INDEX_BYTES_MAX);
         assert_eq!(
             (order.before(0), order.before(order.first - 1)),
             (None, None)
@@ -219,7 +219,7 @@ mod tests {
             (order.before(order.first), order.before(index)),
             (Some(name.as_bytes()), Some(name.as_bytes()))
         );
-        order.go_on(0, b"", &page);
+        order.replace_from(0, b"", &page);
         assert_eq!(
             (order.before(0), order.before(2048), order.before(2049)),
             (Some(&b""[..]), Some(name.as_bytes()), None)
@@ -227,16 +227,16 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_all_listings_stay_within_their_limit() {
-        let mut listed = Listed::new();
-        let long = Arc::new(Order::of(0, vec![b'n'; LISTED_BYTES_MAX / 4]));
-        let mark = Coherence::new(Duration::ZERO).mark();
+    fn total_index_size_is_bounded() {
+        let mut listed = CachedListings::new();
+        let long = Arc::new(NameIndex::from_parts(0, vec![b'n'; LISTINGS_BYTES_MAX / 4]));
+        let seq = CacheLease::new(Duration::ZERO).change_seq();
         for dir in 1..=5 {
-            listed.put(InodeId(dir), mark, Arc::default());
-            listed.set_order(InodeId(dir), Some(Arc::clone(&long)));
+            listed.put(InodeId(dir), seq, Arc::default());
+            listed.set_index(InodeId(dir), Some(Arc::clone(&long)));
         }
         assert!(listed.get(InodeId(1)).is_none() && listed.get(InodeId(2)).is_some());
-        listed.set_order(InodeId(2), None);
+        listed.set_index(InodeId(2), None);
         assert_eq!(listed.bytes, 3 * long.text.len());
         assert!(listed.get(InodeId(2)).is_none(), "the listing was evicted");
     }

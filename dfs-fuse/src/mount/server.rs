@@ -16,18 +16,18 @@ use dfs_common::{
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{
-    channel::{Channel, FORMAT, Facts as Mounted, Handover, Word},
+    channel::{SupervisorChannel, FORMAT, MountInfo as Mounted, TakeoverState, ServerEvent},
     detach, device, device_of, find_root, open_socket, request, sessions, set_read_ahead,
 };
 use crate::{
-    config::{Args, Killed},
+    config::{Args, KilledPolicy},
     fs::{
-        self, Fs,
-        handover::{HandoverLog, HandoverRecord},
-        locks::{Owner, left_name_locks},
+        self, FileSystem,
+        takeover::{CheckpointLog, CheckpointRecord},
+        locks::{LockOwnerKey, abandoned_name_locks},
     },
-    fuse::{Adapter, Counters, Gate, Kernel, keep_lease},
-    status::{Facts, Socket},
+    fuse::{FuseAdapter, RequestStats, QuiesceGate, KernelNotifier, keep_lease},
+    status::{StatusSource, StatusSocket},
 };
 
 /// Number of threads that read requests. With two, a reader and a writer do not wait for each
@@ -37,46 +37,46 @@ const REQUEST_THREADS: usize = 2;
 const HANDLES_PER_PROCESS: u64 = 1 << 40;
 
 /// Receives the result of all sessions when the mount ends.
-type Ended = oneshot::Receiver<std::io::Result<()>>;
+type SessionResult = oneshot::Receiver<std::io::Result<()>>;
 
 /// Everything needed to start serving a mount.
-pub(super) struct Served<'a> {
+pub(super) struct MountContext<'a> {
     pub(super) args: &'a Args,
     pub(super) mountpoint: &'a Path,
     pub(super) dfs: &'a Client,
-    pub(super) counters: Arc<Counters>,
-    pub(super) supervisor: Option<&'a Arc<Channel>>,
+    pub(super) stats: Arc<RequestStats>,
+    pub(super) supervisor: Option<&'a Arc<SupervisorChannel>>,
 }
 
 /// A mount that is being served.
-pub(super) struct Serving {
-    pub(super) ended: Ended,
+pub(super) struct RunningMount {
+    pub(super) ended: SessionResult,
     /// Device number of the mount.
     pub(super) device: u64,
     /// The gate that all requests pass.
-    pub(super) gate: Arc<Gate>,
-    pub(super) fs: Arc<Fs<Client>>,
-    _socket: Option<Socket>,
+    pub(super) gate: Arc<QuiesceGate>,
+    pub(super) fs: Arc<FileSystem<Client>>,
+    _socket: Option<StatusSocket>,
 }
 
 /// The `/dev/fuse` descriptors, each with its fuser session.
-struct Connected {
+struct FuseSessions {
     devices: Vec<OwnedFd>,
-    sessions: Vec<fuser::Session<Adapter>>,
-    answer: Vec<u8>,
+    sessions: Vec<fuser::Session<FuseAdapter>>,
+    init_reply: Vec<u8>,
 }
 
-impl Served<'_> {
+impl MountContext<'_> {
     /// Creates a new mount and starts serving it.
     ///
     /// # Errors
     /// The directory does not exist in the cluster, the cluster is unreachable, or mounting fails.
-    pub(super) async fn attach(&self, ledger: Option<Arc<RecordFile>>) -> anyhow::Result<Serving> {
+    pub(super) async fn attach(&self, checkpoint: Option<Arc<RecordFile>>) -> anyhow::Result<RunningMount> {
         let root = find_root(self.dfs, &self.args.subtree).await?;
-        let fs = self.file_system(root, ledger.clone());
-        fs.prepare_df().await;
+        let fs = self.file_system(root, checkpoint.clone());
+        fs.prime_statfs_cache().await;
         let adapter = self.adapter(&fs);
-        let mut facts = self.facts(&fs, &adapter, 0);
+        let mut status = self.status_source(&fs, &adapter, 0);
         let gate = adapter.gate();
         let request = request(self.args, self.mountpoint);
         let (connected, init) = spawn_blocking(move || -> anyhow::Result<_> {
@@ -86,19 +86,19 @@ impl Served<'_> {
             let mut devices = vec![first];
             while devices.len() < REQUEST_THREADS {
                 devices.push(
-                    sessions::another(&devices[0]).context("cannot clone the FUSE device")?,
+                    sessions::clone_device(&devices[0]).context("cannot clone the FUSE device")?,
                 );
             }
             let connected = connect(&adapter, devices, &init)?;
-            sessions::answer(&connected.devices[0], &connected.answer)?;
+            sessions::send_init_reply(&connected.devices[0], &connected.init_reply)?;
             Ok((connected, init))
         })
         .await
         .context("the mount thread panicked")??;
-        let Connected {
+        let FuseSessions {
             devices,
             sessions,
-            answer,
+            init_reply,
         } = connected;
         let ended = self.serve(&fs, &devices, sessions)?;
         let outcome = device_of(self.mountpoint);
@@ -108,39 +108,39 @@ impl Served<'_> {
         let device = outcome?;
         fs.set_device(libc::major(device), libc::minor(device));
         set_read_ahead(device);
-        if let (Some(supervisor), Some(ledger)) = (self.supervisor, ledger) {
+        if let (Some(supervisor), Some(checkpoint)) = (self.supervisor, checkpoint) {
             if sessions::can_resend(&init) {
                 let mounted = Mounted {
                     format: FORMAT,
                     init,
-                    answer,
+                    init_reply,
                     root: root.0,
                     device,
-                    lives: 1,
-                    is_orderly: false,
-                    refusal: None,
+                    generation: 1,
+                    clean_shutdown: false,
+                    upgrade_error: None,
                 };
                 let descriptors: Vec<_> = devices
                     .iter()
                     .map(|device| device.as_fd())
-                    .chain([ledger.descriptor()])
+                    .chain([checkpoint.descriptor()])
                     .collect();
                 supervisor
-                    .send(&Word::Mounted(mounted), &descriptors)
+                    .send(&ServerEvent::Mounted(mounted), &descriptors)
                     .context("the supervisor has exited")?;
             } else {
                 tracing::info!(
                     "mount takeover is disabled: it requires Linux 6.9"
                 );
-                facts.supervisor = None;
+                status.supervisor = None;
             }
         }
-        Ok(Serving {
+        Ok(RunningMount {
             ended,
             device,
             gate,
             fs,
-            _socket: open_socket(self.args, device, &devices[0], facts),
+            _socket: open_socket(self.args, device, &devices[0], status),
         })
     }
 
@@ -150,63 +150,63 @@ impl Served<'_> {
     /// The mount was created by an incompatible version of `mount.dfs`.
     pub(super) async fn take_over(
         &self,
-        left: Handover,
-        ledger: Option<Arc<RecordFile>>,
-        records: Vec<(HandoverRecord, RecordGuard)>,
-        locks: &[Owner],
-    ) -> anyhow::Result<Serving> {
-        let Handover {
-            facts: mounted,
+        takeover: TakeoverState,
+        checkpoint: Option<Arc<RecordFile>>,
+        records: Vec<(CheckpointRecord, RecordGuard)>,
+        locks: &[LockOwnerKey],
+    ) -> anyhow::Result<RunningMount> {
+        let TakeoverState {
+            info: mounted,
             devices,
             ..
-        } = left;
+        } = takeover;
         ensure!(
             mounted.format == FORMAT,
             "this version of mount.dfs cannot take over a mount with takeover format {}: \
              unmount, and mount again",
             mounted.format
         );
-        let fs = self.file_system(InodeId(mounted.root), ledger.clone());
+        let fs = self.file_system(InodeId(mounted.root), checkpoint.clone());
         let mut adapter = self.adapter(&fs);
-        if mounted.is_orderly {
-            adapter.repeat_everything();
+        if mounted.clean_shutdown {
+            adapter.allow_replay();
         }
-        let mut facts = self.facts(&fs, &adapter, mounted.lives);
-        facts.refusal.clone_from(&mounted.refusal);
+        let mut status = self.status_source(&fs, &adapter, mounted.generation);
+        status.upgrade_error.clone_from(&mounted.upgrade_error);
         let connected = connect(&adapter, devices, &mounted.init)?;
-        sessions::check_answer(&mounted.answer, &connected.answer)?;
+        sessions::check_init_reply(&mounted.init_reply, &connected.init_reply)?;
         // Must precede the first read, or the kernel would send that request twice.
         sessions::resend(&connected.devices[0]).context("cannot make the kernel resend pending requests")?;
         // Nothing can fail from here on, so this server now owns the checkpoint.
-        if let Some(ledger) = &ledger {
-            ledger.take_over();
+        if let Some(checkpoint) = &checkpoint {
+            checkpoint.take_over();
         }
         fs.set_device(libc::major(mounted.device), libc::minor(mounted.device));
         fs.inherit(
             records,
-            mounted.lives * HANDLES_PER_PROCESS,
-            mounted.is_orderly,
+            mounted.generation * HANDLES_PER_PROCESS,
+            mounted.clean_shutdown,
         );
         self.dfs.resume_unlocks();
-        for (name_lock, request) in left_name_locks(locks) {
+        for (name_lock, request) in abandoned_name_locks(locks) {
             // Do not wait: applications are blocked, and the cluster may be unreachable.
             self.dfs.unlock_in_background(name_lock, request).await;
         }
         if let Some(supervisor) = self.supervisor {
             supervisor
-                .send(&Word::Serving, &[])
+                .send(&ServerEvent::Serving, &[])
                 .context("the supervisor has exited")?;
         }
         let ended = self.serve(&fs, &connected.devices, connected.sessions)?;
         let inherited = Arc::clone(&fs);
-        spawn_blocking(move || inherited.take_over_kernel())
+        spawn_blocking(move || inherited.invalidate_after_takeover())
             .await
             .context("the cache invalidation thread panicked")?;
-        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.lives + 1, "took over the mount");
+        tracing::info!(mountpoint = %self.mountpoint.display(), lives = mounted.generation + 1, "took over the mount");
         let device = mounted.device;
         let gate = adapter.gate();
-        let socket = open_socket(self.args, device, &connected.devices[0], facts);
-        Ok(Serving {
+        let socket = open_socket(self.args, device, &connected.devices[0], status);
+        Ok(RunningMount {
             ended,
             device,
             gate,
@@ -215,97 +215,97 @@ impl Served<'_> {
         })
     }
 
-    fn file_system(&self, root: InodeId, ledger: Option<Arc<RecordFile>>) -> Arc<Fs<Client>> {
-        let options = fs::Options {
+    fn file_system(&self, root: InodeId, checkpoint: Option<Arc<RecordFile>>) -> Arc<FileSystem<Client>> {
+        let options = fs::MountOptions {
             root,
             write_once: self.args.write_once,
-            cache_ttl: self.args.cache.0,
-            keeps_killed: self.args.killed == Killed::Keep,
+            attr_timeout: self.args.attr_timeout.0,
+            keeps_killed: self.args.killed == KilledPolicy::Keep,
         };
-        Arc::new(Fs::new(self.dfs.clone(), options, HandoverLog::new(ledger)))
+        Arc::new(FileSystem::new(self.dfs.clone(), options, CheckpointLog::new(checkpoint)))
     }
 
-    fn adapter(&self, fs: &Arc<Fs<Client>>) -> Adapter {
+    fn adapter(&self, fs: &Arc<FileSystem<Client>>) -> FuseAdapter {
         let runtime = tokio::runtime::Handle::current();
-        let mut adapter = Adapter::new(
+        let mut adapter = FuseAdapter::new(
             Arc::clone(fs),
             self.dfs.clone(),
             runtime,
-            Arc::clone(&self.counters),
+            Arc::clone(&self.stats),
         );
         adapter.set_local_locks(self.args.local_locks);
         adapter
     }
 
-    fn facts(&self, fs: &Arc<Fs<Client>>, adapter: &Adapter, predecessors: u64) -> Facts {
-        Facts {
+    fn status_source(&self, fs: &Arc<FileSystem<Client>>, adapter: &FuseAdapter, predecessors: u64) -> StatusSource {
+        StatusSource {
             dfs: self.dfs.clone(),
             fs: Arc::clone(fs),
-            flights: adapter.flights(),
-            counters: Arc::clone(&self.counters),
+            inflight: adapter.inflight(),
+            stats: Arc::clone(&self.stats),
             since: Instant::now(),
             gate: adapter.gate(),
             supervisor: self.supervisor.cloned(),
             predecessors,
-            refusal: None,
+            upgrade_error: None,
             log_error: self.args.log_error.clone(),
-            is_leaving: Arc::default(),
+            is_upgrading: Arc::default(),
         }
     }
 
     /// Starts the request threads and background tasks.
     fn serve(
         &self,
-        fs: &Arc<Fs<Client>>,
+        fs: &Arc<FileSystem<Client>>,
         devices: &[OwnedFd],
-        sessions: Vec<fuser::Session<Adapter>>,
-    ) -> anyhow::Result<Ended> {
-        let for_notes = devices[0]
+        sessions: Vec<fuser::Session<FuseAdapter>>,
+    ) -> anyhow::Result<SessionResult> {
+        let notify_device = devices[0]
             .try_clone()
             .context("cannot duplicate the FUSE device descriptor")?;
         let root = fs.inode(InodeId::ROOT.0);
         let mountpoint = self.mountpoint.to_owned();
-        fs.coherence().connect(Box::new(Kernel::new(
+        fs.cache().connect(Box::new(KernelNotifier::new(
             root,
             sessions[0].notifier(),
-            for_notes,
+            notify_device,
             mountpoint,
         )));
-        let (tell, ended) = oneshot::channel();
+        let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("fuse".into())
-            .spawn(move || tell.send(run_all(sessions)))
+            .spawn(move || sender.send(run_all(sessions)))
             .context("cannot start the request threads")?;
-        if fs.coherence().can_lease() {
+        if fs.cache().can_lease() {
             tokio::spawn(keep_lease(Arc::downgrade(fs), self.dfs.clone()));
         }
-        if !self.args.commit.0.is_zero() {
-            tokio::spawn(fs::save_regularly(Arc::downgrade(fs), self.args.commit.0));
+        if !self.args.commit_interval.0.is_zero() {
+            tokio::spawn(fs::run_background_commits(Arc::downgrade(fs), self.args.commit_interval.0));
         }
         Ok(ended)
     }
 }
 
-fn connect(adapter: &Adapter, devices: Vec<OwnedFd>, init: &[u8]) -> anyhow::Result<Connected> {
+fn connect(adapter: &FuseAdapter, devices: Vec<OwnedFd>, init: &[u8]) -> anyhow::Result<FuseSessions> {
     let mut sessions = Vec::new();
-    let mut answer = Vec::new();
+    let mut init_reply = Vec::new();
     for device in &devices {
         let device = device
             .try_clone()
             .context("cannot duplicate the FUSE device descriptor")?;
-        let (session, said) = sessions::begin(adapter.clone(), device, init)?;
+        let (session, reply) = sessions::start(adapter.clone(), device, init)?;
         sessions.push(session);
-        answer = said;
+        init_reply = reply;
     }
-    Ok(Connected {
+    Ok(FuseSessions {
         devices,
         sessions,
-        answer,
+        init_reply,
     })
 }
 
 /// Runs all sessions until the mount ends; returns the first error, if any.
-fn run_all(sessions: Vec<fuser::Session<Adapter>>) -> std::io::Result<()> {
+fn run_all(sessions: Vec<fuser::Session<FuseAdapter>>) -> std::io::Result<()> {
     std::thread::scope(|scope| {
         let all: Vec<_> = sessions
             .into_iter()

@@ -8,7 +8,7 @@
 //! complete and durable; a chunk with an invalid footer is reported as corrupt and never served.
 
 mod direct;
-pub mod disk;
+pub mod file_per_chunk;
 pub mod footer;
 mod listing;
 pub mod quarantine;
@@ -20,9 +20,9 @@ use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use dfs_common::{
-    ChunkId, ErrorCode, FileId,
+    ChunkId, ErrorCode, FileId, atomic_file,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
-    atomic_file, rlimit,
+    rlimit,
 };
 
 pub use listing::scan_progress;

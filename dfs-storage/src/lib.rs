@@ -10,28 +10,18 @@
 //! | [`tasks`] | deletion, repair, verification, scrub, quarantine, volume monitoring |
 //! | [`node`], [`server`] | shared state, startup and shutdown |
 
-mod beside;
 pub mod budget;
 pub mod buffers;
-pub mod changes;
 pub mod config;
-pub mod data_dir;
-pub mod data_dirs;
-pub mod disks;
 pub mod engine;
-pub mod heartbeat;
-pub mod ingest;
+pub mod io_pool;
 pub mod meta_client;
 mod metrics;
 pub mod node;
-pub mod outbox;
-pub mod pool;
-mod remains;
-pub mod replicate;
-pub mod rpc;
-pub mod scrub;
+mod parallel;
+pub mod report;
 pub mod server;
-pub mod stamps;
-pub mod starting;
-pub mod worker;
-pub mod writes;
+pub mod service;
+pub mod tasks;
+pub mod volume;
+mod zombie_probe;

@@ -11,8 +11,8 @@ use std::{
 
 use dfs_common::{
     ChunkId, ErrorCode,
-    failpoint::{self, Failpoint},
     disk_report::DiskReport,
+    failpoint::{self, Failpoint},
 };
 use dfs_proto::{status::RpcError, transport::ChannelPool};
 use parking_lot::Mutex;
@@ -22,15 +22,15 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     budget::NodeBudgets,
     buffers::BufferPool,
-    changes::{CorruptReplica, ChangeTracker},
-    data_dir::NodeMembership,
-    disks::{Volume, VolumeSet},
     engine::{ChunkEngine, EngineError},
-    outbox::Outbox,
-    pool::IoPool,
-    scrub::Scrubber,
-    worker::checks::VerifyQueue,
-    writes::InflightWrites,
+    io_pool::IoPool,
+    report::{
+        chunk_report::{ChangeTracker, CorruptReplica},
+        outbox::Outbox,
+    },
+    service::inflight_writes::InflightWrites,
+    tasks::{scrub::Scrubber, verify::VerifyQueue},
+    volume::{Volume, VolumeSet, dir::NodeMembership},
 };
 
 /// Maximum number of idle 1 MiB read buffers.
@@ -144,7 +144,10 @@ impl StorageNode {
         outbox: Outbox,
     ) -> Self {
         let volumes = Arc::new(VolumeSet::new(
-            scrubbers.iter().map(|scrubber| scrubber.volume().clone()).collect(),
+            scrubbers
+                .iter()
+                .map(|scrubber| scrubber.volume().clone())
+                .collect(),
         ));
         Self {
             name,
@@ -201,7 +204,10 @@ impl StorageNode {
         self.membership.get().copied().ok_or_else(|| {
             RpcError::new(
                 ErrorCode::Unavailable,
-                format!("{} has not registered with the metadata leader yet", self.name),
+                format!(
+                    "{} has not registered with the metadata leader yet",
+                    self.name
+                ),
             )
         })
     }
@@ -310,18 +316,18 @@ impl StorageNode {
     /// Creates a node with one volume in `dir`.
     pub(crate) fn with_one_volume(dir: &std::path::Path) -> Arc<Self> {
         let name = "storage-1";
-        let (path, opened) = crate::data_dirs::NodeDirs::open(&[dir.into()], name)
+        let (path, opened) = crate::volume::node_dirs::NodeDirs::open(&[dir.into()], name)
             .expect("opens")
             .dirs
             .remove(0);
-        let limits = crate::disks::VolumeLimits {
+        let limits = crate::volume::VolumeLimits {
             share: 1,
             ..Default::default()
         };
         let volume = Arc::new(Volume::open(path, opened, limits));
         let scrubber = Scrubber::open(
             volume,
-            crate::scrub::ScrubSettings {
+            crate::tasks::scrub::ScrubSettings {
                 interval: None,
                 tranquility: 1.0,
             },

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{backoff::BackoffPolicy, atomic_file};
+use dfs_common::{atomic_file, backoff::BackoffPolicy};
 use dfs_proto::{
     metrics::{self, RpcMetricsLayer},
     status::RpcError,
@@ -22,22 +22,32 @@ use tokio::{
 };
 
 use crate::{
-    beside,
     config::Config,
-    data_dir::VolumeDirError,
-    data_dirs::{NodeDirs, hung_error},
-    disks::{Volume, VolumeLimits as DiskLimits},
     engine,
-    heartbeat::{FatalError, HeartbeatTask, Registration},
+    io_pool::IoPool,
     meta_client::MetaClient,
-    node::{TransferLimits, StorageNode},
-    outbox::Outbox,
-    pool::IoPool,
-    remains, rpc,
-    scrub::{self, Scrubber},
-    stamps::NodeIdentity,
-    starting,
-    worker::{deletes::DeleteQueue, disks, quarantine, repair::RepairRunner},
+    node::{StorageNode, TransferLimits},
+    parallel,
+    report::{
+        heartbeat::{FatalError, HeartbeatTask, Registration},
+        outbox::Outbox,
+        startup_ping,
+    },
+    service,
+    tasks::{
+        delete::DeleteQueue,
+        quarantine,
+        repair::RepairRunner,
+        scrub::{self, Scrubber},
+        volume_monitor,
+    },
+    volume::{
+        Volume, VolumeLimits as DiskLimits,
+        dir::VolumeDirError,
+        identity::NodeIdentity,
+        node_dirs::{NodeDirs, hung_error},
+    },
+    zombie_probe,
 };
 
 /// Grace period for requests in progress at shutdown.
@@ -105,7 +115,7 @@ impl ServerError {
             }
             _ => return self,
         };
-        remains::find().map_or(self, |pid| Self::HeldByZombie { what, pid })
+        zombie_probe::find().map_or(self, |pid| Self::HeldByZombie { what, pid })
     }
 }
 
@@ -148,7 +158,8 @@ impl StorageServer {
         let (saved_addresses, dirs) = {
             let config = config.clone();
             let open = move || {
-                NodeDirs::open(&config.data_dir, &config.name).map(|dirs| (dirs.meta_addresses(), dirs))
+                NodeDirs::open(&config.data_dir, &config.name)
+                    .map(|dirs| (dirs.meta_addresses(), dirs))
             };
             dfs_proto::sim_hooks::spawn_blocking(open)
                 .await
@@ -162,7 +173,7 @@ impl StorageServer {
             dfs_proto::sim_hooks::spawn_blocking(move || open(&config, dirs))
         };
         let known = membership.map(|_| uuid);
-        let scrubbers = starting::ping_during(&meta, known, engine::scan_progress, count)
+        let scrubbers = startup_ping::ping_during(&meta, known, engine::scan_progress, count)
             .await
             .expect("opening does not panic")?;
         let listener = reserved.listen().await.map_err(failed)?;
@@ -210,7 +221,7 @@ impl StorageServer {
         for scrubber in &node.scrubbers {
             scrubber.start(&node);
         }
-        disks::start(&node, uuid);
+        volume_monitor::start(&node, uuid);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
@@ -353,7 +364,7 @@ fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerErr
     let is_online = |scrubber: &Arc<Scrubber>| scrubber.volume().offline_reason().is_none();
     // Scan in parallel, because a full disk takes minutes.
     let disks = places.iter().cloned().zip(dirs).collect();
-    let opened = beside::map_with_timeout(
+    let opened = parallel::map_with_timeout(
         disks,
         move |(place, dir)| open(place, dir),
         is_online,
@@ -364,7 +375,10 @@ fn open(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, ServerErr
         scrubber.unwrap_or_else(|| open(place, Err(error)))
     };
     let scrubbers: Vec<_> = opened.into_iter().zip(places).map(or_hung).collect();
-    match scrubbers.iter().find_map(|scrubber| scrubber.volume().offline_reason()) {
+    match scrubbers
+        .iter()
+        .find_map(|scrubber| scrubber.volume().offline_reason())
+    {
         Some(reason) if !scrubbers.iter().any(is_online) => Err(ServerError::NoDisk(reason)),
         _ => {
             scrub::catch_up(&scrubbers);
@@ -410,14 +424,17 @@ fn serve(
     let stop = node.stop.clone();
     let server = transport::server()
         .layer(calls)
-        .add_service(rpc::StorageRouter::new(node.clone()))
-        .add_service(rpc::ReplicationRouter::new(node.clone()));
+        .add_service(service::StorageRouter::new(node.clone()))
+        .add_service(service::ReplicationRouter::new(node.clone()));
     tokio::spawn(
         server.serve_with_incoming_shutdown(transport::incoming(listener), stop.cancelled_owned()),
     )
 }
 
-fn spawn_heartbeat(node: &Arc<StorageNode>, heartbeat: HeartbeatTask) -> JoinHandle<Option<FatalError>> {
+fn spawn_heartbeat(
+    node: &Arc<StorageNode>,
+    heartbeat: HeartbeatTask,
+) -> JoinHandle<Option<FatalError>> {
     let stop = node.stop.clone();
     tokio::spawn(async move {
         match stop.run_until_cancelled(heartbeat.run()).await {

@@ -9,10 +9,10 @@ use std::{
 
 use dfs_common::ChunkId;
 
-use super::{EngineError, ChunkEntry, ChunkPage, disk, shard, shard::ShardTree};
-use crate::pool::IoSlot;
+use super::{ChunkEntry, ChunkPage, EngineError, file_per_chunk, shard, shard::ShardTree};
+use crate::io_pool::IoSlot;
 
-/// Threads for the startup scan. `stat` blocks on a cold disk, so more threads than cores help, but
+/// Threads for the startup scan. `stat` blocks on a cold file_per_chunk, so more threads than cores help, but
 /// a rotating disk gains nothing beyond this number.
 const SCAN_THREADS: usize = 4;
 
@@ -124,7 +124,11 @@ fn count_top(
 }
 
 /// Lists one page of a full chunk report.
-pub(super) fn page(root: &Path, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+pub(super) fn page(
+    root: &Path,
+    after: Option<ChunkId>,
+    limit: usize,
+) -> Result<ChunkPage, EngineError> {
     let mut page = ChunkPage::default();
     let forbidden = AtomicUsize::new(0);
     let mut after = after;
@@ -259,7 +263,7 @@ enum OpenOutcome {
 fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome, EngineError> {
     let dir = shard::leaf_dir(root, id.0[0], shard::leaf_of(id));
     let path = dir.join(format!("{id}.chunk"));
-    let open = || disk::open_file(&path, id);
+    let open = || file_per_chunk::open_file(&path, id);
     // A chunk that is omitted from the page counts as lost, so retry transient errors.
     let opened = (1..OPEN_ATTEMPTS).fold(open(), |opened, _| match opened {
         Err(EngineError::Io { .. }) => open(),
@@ -275,7 +279,9 @@ fn open(root: &Path, id: ChunkId, forbidden: &AtomicUsize) -> Result<OpenOutcome
         Err(EngineError::Corrupt { .. }) => Ok(OpenOutcome::Damaged(id)),
         // One unreadable sector must not hide all other chunks. Other errors (out of descriptors or
         // memory) may be transient and fail the page.
-        Err(EngineError::Io { source, .. }) if is_file_error(&source) => Ok(OpenOutcome::Damaged(id)),
+        Err(EngineError::Io { source, .. }) if is_file_error(&source) => {
+            Ok(OpenOutcome::Damaged(id))
+        }
         // The file may have been restored with the wrong owner. The replica is reported again once
         // verification can read it.
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {

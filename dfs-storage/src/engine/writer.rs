@@ -18,7 +18,7 @@ use dfs_common::{
 use super::{
     ChunkInfo, ChunkWriter, EngineError, WriteOutcome,
     direct::{self, DIRECT_BYTES_MIN, DirectWriter},
-    disk::EngineInner,
+    file_per_chunk::EngineInner,
     footer,
     space::Reservation,
 };

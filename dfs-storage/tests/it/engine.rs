@@ -4,7 +4,9 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode};
-use dfs_storage::engine::{ChunkEngine as _, EngineError, WriteOutcome, VerifyOutcome, disk::FileEngine};
+use dfs_storage::engine::{
+    ChunkEngine as _, EngineError, VerifyOutcome, WriteOutcome, file_per_chunk::FileEngine,
+};
 use proptest::prelude::*;
 
 use crate::harness::{chunk_file, chunk_id, content, info};
@@ -102,7 +104,10 @@ fn corrupt_data_never_becomes_visible() {
     bad[70_000] ^= 1;
     let mut writer = engine.begin(info(id, &data)).expect("begins");
     let error = writer.append(&[Bytes::from(bad)]).expect_err("damaged");
-    assert!(matches!(error, EngineError::CorruptInTransit { .. }), "{error}");
+    assert!(
+        matches!(error, EngineError::CorruptInTransit { .. }),
+        "{error}"
+    );
     drop(writer);
     for length in [199_999, 200_001] {
         let mut writer = engine.begin(info(id, &data)).expect("begins");
@@ -123,7 +128,10 @@ fn write_is_idempotent_and_different_content_is_rejected() {
     let engine = open(tmp.path());
     let data = content(100_000, 4);
     let id = chunk_id(4);
-    assert_eq!(store(&engine, id, &data).expect("stores"), WriteOutcome::Created);
+    assert_eq!(
+        store(&engine, id, &data).expect("stores"),
+        WriteOutcome::Created
+    );
     assert_eq!(
         store(&engine, id, &data).expect("stores"),
         WriteOutcome::AlreadyExists
@@ -331,11 +339,15 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
         file.write_all_at(&[byte[0] ^ 1], 200_000).expect("write");
     };
     assert_eq!(
-        engine.verify_or_quarantine(chunk_id(1), false).expect("reads"),
+        engine
+            .verify_or_quarantine(chunk_id(1), false)
+            .expect("reads"),
         VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
     assert_eq!(
-        engine.verify_or_quarantine(chunk_id(9), false).expect("looks"),
+        engine
+            .verify_or_quarantine(chunk_id(9), false)
+            .expect("looks"),
         VerifyOutcome::Missing
     );
     let opened = engine.open(chunk_id(2)).expect("opens");
@@ -386,7 +398,9 @@ fn corrupt_replicas_are_quarantined_and_replaceable() {
         WriteOutcome::Created
     );
     assert_eq!(
-        engine.verify_or_quarantine(chunk_id(1), false).expect("reads"),
+        engine
+            .verify_or_quarantine(chunk_id(1), false)
+            .expect("reads"),
         VerifyOutcome::Intact(info(chunk_id(1), &data))
     );
     assert_eq!(

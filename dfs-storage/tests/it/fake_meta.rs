@@ -97,7 +97,7 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::RegisterNodeRequest>,
             ) -> Result<Response<v1::RegisterNodeResponse>, Status> {
-                let mut state = self.led()?;
+                let mut state = self.as_leader()?;
                 let request = request.into_inner();
                 let cluster = state.cluster.unwrap_or(CLUSTER.0);
                 if !request.cluster_id.is_empty() && request.cluster_id != cluster[..] {
@@ -116,27 +116,27 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::HeartbeatRequest>,
             ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-                let mut state = self.led()?;
+                let mut state = self.as_leader()?;
                 let request = request.into_inner();
-                let acked_seq = request.inventory_seq;
-                let came = request.inventory.as_ref().map(|page| page.after.clone());
+                let acked_seq = request.report_seq;
+                let received = request.full_report.as_ref().map(|page| page.after.clone());
                 state.heartbeats.push(request);
                 if state.fail > 0 {
                     state.fail -= 1;
                     return Err(RpcError::new(ErrorCode::Internal, "injected failure").into());
                 }
-                let mut answer = state.answers.pop_front().unwrap_or_default();
-                answer.acked_seq = acked_seq;
-                state.wanted.take_if(|wanted| came.as_ref() == Some(&wanted.after));
-                answer.inventory.clone_from(&state.wanted);
-                Ok(Response::new(answer))
+                let mut response = state.responses.pop_front().unwrap_or_default();
+                response.acked_seq = acked_seq;
+                state.wanted.take_if(|wanted| received.as_ref() == Some(&wanted.after));
+                response.full_report.clone_from(&state.wanted);
+                Ok(Response::new(response))
             }
 
             async fn deregister_node(
                 &self,
                 request: Request<v1::DeregisterNodeRequest>,
             ) -> Result<Response<v1::DeregisterNodeResponse>, Status> {
-                self.led()?.goodbyes.push(request.into_inner());
+                self.as_leader()?.deregistrations.push(request.into_inner());
                 Ok(Response::new(Default::default()))
             }
 
@@ -144,7 +144,7 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::NodeStartingRequest>,
             ) -> Result<Response<v1::NodeStartingResponse>, Status> {
-                self.led()?.starts.push(request.into_inner().uuid);
+                self.as_leader()?.startup_pings.push(request.into_inner().uuid);
                 Ok(Response::new(Default::default()))
             }
 
@@ -152,7 +152,7 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::CommitChunkRequest>,
             ) -> Result<Response<v1::CommitChunkResponse>, Status> {
-                self.led()?.receipts.extend(request.into_inner().receipts);
+                self.as_leader()?.acks.extend(request.into_inner().acks);
                 Ok(Response::new(Default::default()))
             }
 
@@ -160,7 +160,7 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::ReportRepairResultRequest>,
             ) -> Result<Response<v1::ReportRepairResultResponse>, Status> {
-                self.led()?.repairs.extend(request.into_inner().outcomes);
+                self.as_leader()?.repairs.extend(request.into_inner().outcomes);
                 Ok(Response::new(Default::default()))
             }
 
@@ -168,7 +168,7 @@ macro_rules! unused {
                 &self,
                 request: Request<v1::GetChunkLocationsRequest>,
             ) -> Result<Response<v1::GetChunkLocationsResponse>, Status> {
-                let state = self.led()?;
+                let state = self.as_leader()?;
                 let lost = request.into_inner().chunk_ids.into_iter().filter(|id| state.lost.contains(id));
                 let chunks = lost.map(|chunk_id| v1::ChunkRef { chunk_id, ..Default::default() }).collect();
                 Ok(Response::new(v1::GetChunkLocationsResponse { chunks, nodes: vec![] }))

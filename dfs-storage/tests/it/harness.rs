@@ -12,13 +12,13 @@ use clap::Parser as _;
 use dfs_common::{
     ChunkId, ClusterId, FileId, NodeId,
     checksum::{block_crcs, sha256},
-    disk_report::{ScrubCommand, ScrubAction},
+    disk_report::{ScrubAction, ScrubCommand},
 };
 use dfs_proto::{
     convert::id_bytes,
-    status::RpcError,
-    stream::{self, StreamItem, MessageReader, ChunkStreamReader},
     stall_timeout::TrafficCounter,
+    status::RpcError,
+    stream::{self, ChunkStreamReader, MessageReader, StreamItem},
     transport,
     v1::{
         ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
@@ -27,10 +27,10 @@ use dfs_proto::{
 };
 use dfs_storage::{
     config::Config,
-    data_dir::{VolumeDir, NodeMembership},
     engine::ChunkInfo,
-    scrub::Scrubber,
     server::StorageServer,
+    tasks::scrub::Scrubber,
+    volume::dir::{NodeMembership, VolumeDir},
 };
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -234,7 +234,8 @@ pub(crate) async fn get_raw(
         "/dfs.v1.StorageService/GetChunk",
         stream::message_body(&request),
     );
-    let mut reader = ChunkStreamReader::<GetChunkHeader>::new(stream::call(&mut channel, request).await?);
+    let mut reader =
+        ChunkStreamReader::<GetChunkHeader>::new(stream::call(&mut channel, request).await?);
     let header = reader.header().await?;
     let mut data = Vec::new();
     while let Some(item) = reader.next().await? {

@@ -1,6 +1,5 @@
 //! Integration tests with real sockets and disks, in one binary to save link time.
 
-mod disks;
 mod engine;
 mod fake_meta;
 mod harness;
@@ -8,3 +7,4 @@ mod meta;
 mod read;
 mod scrub;
 mod upload;
+mod volumes;

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use dfs_common::{ErrorCode, Uuid, backoff::BackoffPolicy};
 use dfs_proto::{
     convert::id_bytes,
-    v1::{self, HeartbeatResponse, ChunkReportPage, ChunkReportRequest, RepairJob},
+    v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatResponse, RepairJob},
 };
 use dfs_storage::{
-    data_dir::VolumeDirError,
     meta_client::MetaClient,
-    server::{StorageServer, ServerError},
-    starting,
+    report::startup_ping,
+    server::{ServerError, StorageServer},
+    volume::dir::VolumeDirError,
 };
 
 use crate::{
@@ -108,8 +108,14 @@ async fn registered_node_pings_during_startup_scan() {
                 .is_some_and(|reported| reported[..] == uuid.as_bytes()[..])
         })
     };
-    starting::ping_during(&client, Some(uuid), || 7, eventually("the startup ping arrives", is_reported)).await;
-    starting::ping_during(&client, None, || 7, async {}).await;
+    startup_ping::ping_during(
+        &client,
+        Some(uuid),
+        || 7,
+        eventually("the startup ping arrives", is_reported),
+    )
+    .await;
+    startup_ping::ping_during(&client, None, || 7, async {}).await;
     assert_eq!(
         meta.with(|state| state.startup_pings.len()),
         1,
@@ -165,7 +171,8 @@ async fn incremental_reports_are_resent_until_acknowledged() {
         told.map(|heartbeat| {
             (
                 heartbeat.report_seq,
-                heartbeat.added
+                heartbeat
+                    .added
                     .iter()
                     .map(|entry| entry.chunk_id.clone())
                     .collect(),
@@ -220,19 +227,22 @@ async fn deletions_are_executed_and_confirmed() {
             ..Default::default()
         },
     );
-    eventually("both deletions are confirmed, including the missing chunk", || {
-        meta.with(|state| {
-            let mut deleted: Vec<_> = state
-                .heartbeats
-                .iter()
-                .flat_map(|heartbeat| heartbeat.deleted.clone())
-                .collect();
-            deleted.sort_unstable();
-            let mut wanted = ids.clone();
-            wanted.sort_unstable();
-            deleted == wanted
-        })
-    })
+    eventually(
+        "both deletions are confirmed, including the missing chunk",
+        || {
+            meta.with(|state| {
+                let mut deleted: Vec<_> = state
+                    .heartbeats
+                    .iter()
+                    .flat_map(|heartbeat| heartbeat.deleted.clone())
+                    .collect();
+                deleted.sort_unstable();
+                let mut wanted = ids.clone();
+                wanted.sort_unstable();
+                deleted == wanted
+            })
+        },
+    )
     .await;
     assert!(!node.file(chunk_id(1)).exists());
 }
@@ -249,7 +259,10 @@ async fn commands_of_deposed_leader_are_ignored() {
             ..Default::default()
         },
     );
-    eventually("term seen", || meta.with(|state| state.responses.is_empty())).await;
+    eventually("term seen", || {
+        meta.with(|state| state.responses.is_empty())
+    })
+    .await;
     let delete = vec![id_bytes(chunk_id(1).as_bytes())];
     response(
         &meta,
@@ -390,7 +403,10 @@ async fn repairs_send_replicas_and_report_results() {
     eventually("corruption and unreachable peer reported", || {
         meta.with(|state| {
             state.has_quarantine_report(&chunk_id(3).0)
-                && state.heartbeats.iter().any(|heartbeat| heartbeat.unreachable == [77])
+                && state
+                    .heartbeats
+                    .iter()
+                    .any(|heartbeat| heartbeat.unreachable == [77])
                 && state
                     .heartbeats
                     .iter()
@@ -463,10 +479,7 @@ async fn late_replicas_are_reported_by_the_primary() {
             .expect("stored");
         late += response.pending.len();
     }
-    eventually("receipts", || {
-        meta.with(|state| state.acks.len() == late)
-    })
-    .await;
+    eventually("receipts", || meta.with(|state| state.acks.len() == late)).await;
     assert!(meta.with(|state| {
         state
             .acks

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use dfs_common::disk_report::{ScrubState, ScrubAction};
+use dfs_common::disk_report::{ScrubAction, ScrubState};
 use dfs_proto::{convert::id_bytes, v1};
-use dfs_storage::{scrub::checkpoint::ScrubCheckpoint, server::StorageServer};
+use dfs_storage::{server::StorageServer, tasks::scrub::checkpoint::ScrubCheckpoint};
 
 use crate::{
     fake_meta::FakeMeta,
@@ -54,10 +54,13 @@ fn order(meta: &FakeMeta, number: u64, verb: v1::ScrubAction) {
 }
 
 fn passes(state: &crate::fake_meta::MetaState) -> Vec<v1::ScrubPass> {
-    let notices = state.heartbeats.iter().flat_map(|heartbeat| &heartbeat.disk_events);
+    let notices = state
+        .heartbeats
+        .iter()
+        .flat_map(|heartbeat| &heartbeat.disk_events);
     notices
         .filter_map(|event| match &event.kind {
-            Some(v1::disk_notice::Kind::ScrubPass(pass)) => Some(*pass),
+            Some(v1::disk_event::Kind::ScrubPass(pass)) => Some(*pass),
             _ => None,
         })
         .collect()
@@ -180,7 +183,11 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     .await;
     // Simulate a volume that came back with the checkpoint from after the first chunk.
     let mut checkpoint = ScrubCheckpoint::load(node.dir.path()).expect("there");
-    checkpoint.pass.as_mut().expect("a pass is in progress").cursor = Some(chunk_id(order[0]));
+    checkpoint
+        .pass
+        .as_mut()
+        .expect("a pass is in progress")
+        .cursor = Some(chunk_id(order[0]));
     checkpoint.save(node.dir.path()).expect("saved");
     corrupt(&node, order[1]);
     scrubber.reload();
@@ -210,7 +217,10 @@ async fn quarantine_retains_chunks_without_intact_replica() {
         meta.with(|state| (1..4).all(|n| state.has_quarantine_report(&chunk_id(n).0)))
     })
     .await;
-    eventually("the unreferenced replicas are purged", || node.quarantined() == 1).await;
+    eventually("the unreferenced replicas are purged", || {
+        node.quarantined() == 1
+    })
+    .await;
     let kept = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
         .next()
@@ -221,7 +231,10 @@ async fn quarantine_retains_chunks_without_intact_replica() {
             .to_string_lossy()
             .starts_with(&chunk_id(1).to_string())
     );
-    assert_eq!(node.server.node().scrubbers[0].report().state, ScrubState::Off);
+    assert_eq!(
+        node.server.node().scrubbers[0].report().state,
+        ScrubState::Off
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -239,7 +252,10 @@ async fn last_replica_is_restored_when_readable_again() {
     };
     corrupt(&node, 1);
     confirm(lost.clone());
-    eventually("the corrupt replica is reported", || meta.with(|state| state.has_quarantine_report(&lost))).await;
+    eventually("the corrupt replica is reported", || {
+        meta.with(|state| state.has_quarantine_report(&lost))
+    })
+    .await;
     assert!(!node.file(chunk_id(1)).exists());
     let kept = fs::read_dir(node.dir.path().join("quarantine"))
         .expect("list")
@@ -265,7 +281,10 @@ async fn last_replica_is_restored_when_readable_again() {
     })
     .await;
     assert!(node.get(chunk_id(1), 0, 0).await.expect("reads").1 == content(70_000, 1));
-    eventually("the other replica stays in quarantine", || node.quarantined() == 1).await;
+    eventually("the other replica stays in quarantine", || {
+        node.quarantined() == 1
+    })
+    .await;
     let chunks = async || {
         node.server
             .node()

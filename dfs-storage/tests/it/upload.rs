@@ -15,7 +15,7 @@ use dfs_proto::{
 };
 use dfs_storage::{
     budget::MemoryBudget,
-    replicate::{self, StallPolicy},
+    service::replicate::{self, StallPolicy},
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -168,7 +168,10 @@ async fn hung_replica_does_not_block_uploads() {
             )
             .await
             .expect("two of three");
-        assert_eq!((response.stored.len(), &response.pending[..]), (2, &[3][..]));
+        assert_eq!(
+            (response.stored.len(), &response.pending[..]),
+            (2, &[3][..])
+        );
     }
     task.abort();
 }
@@ -221,7 +224,9 @@ async fn put_slowly(
     }
     sender.end();
     let mut response = MessageReader::new(call.await.expect("joins")?);
-    Ok(stream::read_message(&mut response).await?.expect("a response"))
+    Ok(stream::read_message(&mut response)
+        .await?
+        .expect("a response"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -443,7 +448,10 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         node_id: 5,
         ..b.forward()
     };
-    let response = a.put(id, &data, &[mistaken], 1).await.expect("local replica");
+    let response = a
+        .put(id, &data, &[mistaken], 1)
+        .await
+        .expect("local replica");
     eventually("refused", || !b.file(id).exists()).await;
     assert!(response.stored == [1]);
     assert_eq!(b.tmp_files(), 0);
@@ -554,10 +562,7 @@ async fn unary_rpcs() {
         assert_eq!(response.existed, existed);
     }
     let report = a.server.node().changes.next_report();
-    assert_eq!(
-        (report.added.len(), &report.removed[..]),
-        (0, &[id][..])
-    );
+    assert_eq!((report.added.len(), &report.removed[..]), (0, &[id][..]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -287,7 +287,7 @@ fn a_disk_with_unreadable_directories_does_not_hide_the_loss_of_another() -> Res
     ensure!(
         reasons
             .iter()
-            .any(|reason| reason.contains("cannot be read")),
+            .any(|reason| reason.contains("are unreadable")),
         "{reasons:?}"
     );
     cluster.wait_healthy()?;

@@ -1,0 +1,8 @@
+//! Everything that a storage node reports to the metadata leader: registration, heartbeats, chunk
+//! reports, late replica acks and repair results.
+
+pub mod chunk_report;
+pub mod heartbeat;
+mod message;
+pub mod outbox;
+pub mod startup_ping;

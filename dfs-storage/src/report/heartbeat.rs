@@ -1,0 +1,638 @@
+//! Registration and heartbeats.
+//!
+//! The node registers, then sends a heartbeat at the interval set by the metadata leader, and
+//! immediately when it has results that the leader is waiting for.
+//!
+//! ```text
+//!            ┌─────────────┐  node id and interval  ┌───────────────────────────────┐
+//!  start ───►│ Registering │───────────────────────►│ Heartbeating: reports out,    │
+//!            └─────────────┘◄───────────────────────│ commands back                 │
+//!                 │       register_again, or too    └───────────────────────────────┘
+//!                 │       many changes: new incarnation
+//!                 ▼ wrong cluster or node id: the process exits
+//! ```
+//!
+//! A heartbeat never waits for disk I/O or repairs. Commands go to bounded queues, and pages of a
+//! full chunk report are listed in the background and sent when ready. Responses from a deposed
+//! leader (a lower term than one seen before) are ignored.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use dfs_common::{
+    ChunkId, ErrorCode, atomic_file,
+    backoff::{Backoff, BackoffPolicy},
+    disk_report::{DiskReport, ScrubCommand},
+    failpoint::{self, Failpoint},
+};
+use dfs_proto::{
+    WIRE_VERSION, convert,
+    status::RpcError,
+    v1::{self, ChunkReportRequest, HeartbeatResponse, RegisterNodeRequest, RegisterNodeResponse},
+};
+use tokio::{
+    sync::mpsc,
+    task::JoinHandle,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+use super::message::{self, ListedPage};
+use crate::{
+    engine::{ChunkEngine as _, SpaceUsage},
+    meta_client::MetaClient,
+    node::StorageNode,
+    tasks::{delete::DeleteQueue, repair::RepairRunner, volume_monitor::report_missing},
+    volume::{
+        dir::{NodeMembership, VolumeDirError},
+        identity::NodeIdentity,
+    },
+};
+
+/// Total space usage of the node, and a report for each volume.
+type VolumeStats = (SpaceUsage, Vec<DiskReport>);
+
+/// Minimum time between two heartbeats.
+const GAP_MIN: Duration = Duration::from_millis(20);
+/// Bounds for the interval that the leader sets.
+const INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
+/// How long a heartbeat waits for current volume stats before it sends the previous ones.
+const USAGE_WAIT: Duration = Duration::from_millis(500);
+/// Maximum number of chunks per full-report page, regardless of the leader's request.
+const PAGE_MAX: u32 = 8192;
+/// Deadline of one registration, including leader discovery.
+const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// An error that stops the node.
+#[derive(Debug, thiserror::Error)]
+pub enum FatalError {
+    /// A data directory conflicts with the registration.
+    #[error(transparent)]
+    DataDir(#[from] VolumeDirError),
+    /// The metadata was restored from a backup that predates this node, so the node id has changed.
+    #[error(
+        "the node id changed to {0} after a metadata restore; the new id is saved, so restart \
+         the node"
+    )]
+    Renumbered(dfs_common::NodeId),
+    /// The leader rejected the registration permanently.
+    #[error("the metadata leader rejected this node: {0}")]
+    Rejected(RpcError),
+}
+
+/// The address and topology that the node registers.
+#[derive(Clone, Debug)]
+pub struct Registration {
+    /// `host:port` advertised to clients and other nodes.
+    pub address: String,
+    /// Failure domain; may be empty.
+    pub rack: String,
+}
+
+/// The task that registers the node and sends its heartbeats.
+pub struct HeartbeatTask {
+    node: Arc<StorageNode>,
+    meta: Arc<MetaClient>,
+    identity: NodeIdentity,
+    registration: Registration,
+    deletes: DeleteQueue,
+    repairs: RepairRunner,
+    interval: Duration,
+    /// Highest (metadata epoch, leader term) seen in a response.
+    term: (u64, u64),
+    /// Incarnation of the leader that sent the last response.
+    leader_incarnation: u64,
+    usage: SpaceUsage,
+    /// The volume stats query that is still running.
+    stats_query: Option<JoinHandle<Result<VolumeStats, RpcError>>>,
+    disks: Vec<DiskReport>,
+    /// Sequence numbers of the last scrub command applied and of the last one persisted.
+    scrub_seq: (u64, u64),
+    pages: (mpsc::Sender<ListedPage>, mpsc::Receiver<ListedPage>),
+    /// The page that is being listed or is waiting to be sent: (run, after).
+    requested_page: Option<(u64, Option<ChunkId>)>,
+    page: Option<ListedPage>,
+    failing: bool,
+    /// Serializes writes of the metadata addresses, so that the latest ones are written last.
+    save_addresses_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl HeartbeatTask {
+    /// Creates the task; [`Self::run`] starts it.
+    #[must_use]
+    pub fn new(
+        node: Arc<StorageNode>,
+        meta: Arc<MetaClient>,
+        identity: NodeIdentity,
+        registration: Registration,
+        deletes: DeleteQueue,
+        repairs: RepairRunner,
+    ) -> Self {
+        let known = node
+            .scrubbers
+            .iter()
+            .map(|scrubber| scrubber.last_command())
+            .max()
+            .unwrap_or(0);
+        Self {
+            node,
+            meta,
+            identity,
+            registration,
+            deletes,
+            repairs,
+            interval: INTERVAL.1,
+            term: (0, 0),
+            leader_incarnation: 0,
+            usage: SpaceUsage::default(),
+            stats_query: None,
+            disks: vec![],
+            scrub_seq: (known, known),
+            pages: mpsc::channel(1),
+            requested_page: None,
+            page: None,
+            failing: false,
+            save_addresses_lock: Arc::default(),
+        }
+    }
+
+    /// Registers and sends heartbeats until cancelled.
+    ///
+    /// # Errors
+    /// A condition that requires the node to stop.
+    pub async fn run(mut self) -> Result<std::convert::Infallible, FatalError> {
+        loop {
+            self.node
+                .incarnation
+                .store(rand::random(), Ordering::Relaxed);
+            self.register().await?;
+            self.resend_losses();
+            self.heartbeat_loop().await;
+        }
+    }
+
+    /// Reports recently lost chunks again. The leader tracks lost replicas of uncommitted files
+    /// only in memory, and forgets them on a leader change or a new registration.
+    fn resend_losses(&self) {
+        report_missing(&self.node, self.node.changes.recently_lost());
+    }
+
+    /// Registers the node, retrying indefinitely.
+    async fn register(&mut self) -> Result<(), FatalError> {
+        let mut backoff = Backoff::new(BackoffPolicy::default());
+        let mut is_full = false;
+        let mut last_rejection = String::new();
+        loop {
+            self.refresh_usage().await;
+            let request = self.register_request();
+            let result = self
+                .meta
+                .call(REGISTER_DEADLINE, |mut client| {
+                    let request = request.clone();
+                    async move { client.register_node(request).await }
+                })
+                .await;
+            match result.and_then(|response| Ok((membership(&response)?, response))) {
+                Ok((member, _)) if self.is_stale_epoch(member.epoch) => {
+                    let delay = backoff.next_delay(&mut rand::rng());
+                    sleep(delay).await;
+                }
+                Ok((membership, response)) => match self.join(membership, &response).await {
+                    // The new epoch after a restore must be persisted before the node executes any
+                    // command. Until then the node serves reads, and repeated registrations show
+                    // the leader that it is alive.
+                    Err(FatalError::DataDir(VolumeDirError::Io { source, .. }))
+                        if atomic_file::is_full(&source) =>
+                    {
+                        if !std::mem::replace(&mut is_full, true) {
+                            tracing::error!(
+                                "cannot save the new node identity: every data directory is \
+                                 full; delete other files there"
+                            );
+                        }
+                        sleep(
+                            Duration::from_millis(response.heartbeat_ms)
+                                .clamp(INTERVAL.0, INTERVAL.1),
+                        )
+                        .await;
+                    }
+                    joined => return joined,
+                },
+                Err(error) if is_permanent(error.code) => return Err(FatalError::Rejected(error)),
+                Err(error) => {
+                    // Unlike a missing leader, this may require an administrator.
+                    if error.code == ErrorCode::AlreadyExists && error.message != last_rejection {
+                        tracing::info!(%error, "the metadata leader does not accept this node yet");
+                        last_rejection.clone_from(&error.message);
+                    }
+                    self.log_failure("registration failed; retrying", &error);
+                    let delay = backoff.next_delay(&mut rand::rng());
+                    sleep(delay).await;
+                }
+            }
+        }
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.node.incarnation.load(Ordering::Relaxed)
+    }
+
+    fn register_request(&self) -> RegisterNodeRequest {
+        let cluster = self
+            .identity
+            .membership()
+            .map(|member| convert::id_bytes(member.cluster.as_bytes()));
+        RegisterNodeRequest {
+            node_uuid: convert::id_bytes(self.identity.uuid().as_bytes()),
+            cluster_id: cluster.unwrap_or_default(),
+            name: self.node.name.clone(),
+            address: self.registration.address.clone(),
+            rack: self.registration.rack.clone(),
+            capacity_bytes: self.usage.capacity_bytes,
+            used_bytes: self.usage.used_bytes,
+            chunk_count: self.usage.chunks,
+            incarnation: self.incarnation(),
+            wire_version: WIRE_VERSION,
+        }
+    }
+
+    async fn join(
+        &mut self,
+        membership: NodeMembership,
+        response: &RegisterNodeResponse,
+    ) -> Result<(), FatalError> {
+        failpoint::hit(Failpoint::NodeRegistered);
+        self.identity
+            .save_membership(membership, &self.node.pool)
+            .await?;
+        self.update_meta_addresses(&response.meta_addresses);
+        if self
+            .node
+            .membership
+            .get()
+            .is_some_and(|ours| ours.node != membership.node)
+        {
+            return Err(FatalError::Renumbered(membership.node));
+        }
+        let _ = self.node.membership.set(membership);
+        self.interval = Duration::from_millis(response.heartbeat_ms).clamp(INTERVAL.0, INTERVAL.1);
+        self.failing = false;
+        self.page = None;
+        self.requested_page = None;
+        let node = membership.node;
+        let cluster = membership.cluster;
+        tracing::info!(%node, %cluster, interval = ?self.interval, "registered with the metadata leader");
+        Ok(())
+    }
+
+    /// Sends heartbeats until the leader no longer knows this incarnation, or the change tracker
+    /// overflows.
+    async fn heartbeat_loop(&mut self) {
+        // Send the first heartbeat immediately, because its response requests the full chunk
+        // report.
+        let mut next = Instant::now();
+        loop {
+            tokio::select! {
+                () = sleep_until(next) => {}
+                () = self.node.changes.woken() => {}
+                Some(page) = self.pages.1.recv() => self.on_page_listed(page),
+            }
+            if self.node.changes.take_overflow() {
+                tracing::info!(
+                    "too many changes for incremental reports; registering again for a full \
+                     chunk report"
+                );
+                return;
+            }
+            let start = Instant::now();
+            match self.send_heartbeat().await {
+                Ok(response) => {
+                    if self.is_deposed(&response) {
+                        next = start + self.interval;
+                        sleep(GAP_MIN).await;
+                        continue;
+                    }
+                    self.failing = false;
+                    self.node.record_heartbeat_response();
+                    if response.register_again || self.is_new_epoch(&response) {
+                        tracing::info!(
+                            "the metadata leader does not know this incarnation; registering \
+                         again"
+                        );
+                        return;
+                    } else {
+                        next = if response.more {
+                            start
+                        } else {
+                            start + self.interval
+                        };
+                        self.dispatch_commands(response);
+                    }
+                }
+                Err(error) => {
+                    self.log_failure("heartbeat failed; retrying", &error);
+                    next = start + self.interval;
+                }
+            }
+            sleep(GAP_MIN).await;
+        }
+    }
+
+    async fn send_heartbeat(&mut self) -> Result<HeartbeatResponse, RpcError> {
+        self.refresh_usage().await;
+        let unreachable = self.node.changes.take_unreachable();
+        let confirmed = self.node.changes.take_confirmed();
+        let full_report_due = self.node.changes.take_full_report_due();
+        let mut request = message::heartbeat(
+            &self.node,
+            self.incarnation(),
+            self.usage,
+            &unreachable,
+            self.page.as_ref(),
+        )?;
+        request.verified = confirmed
+            .iter()
+            .map(|id| convert::id_bytes(id.as_bytes()))
+            .collect();
+        request.disks = self.disks.iter().map(Into::into).collect();
+        let (applied, saved) = &mut self.scrub_seq;
+        // The leader repeats a command until the node reports that it is persisted.
+        if self
+            .node
+            .scrubbers
+            .iter()
+            .any(|scrubber| scrubber.has_saved(*applied))
+        {
+            *saved = *applied;
+        }
+        request.applied_scrub_command = *saved;
+        request.full_report_due = full_report_due;
+        let has_page = request.full_report.is_some();
+        if !has_page && self.page.is_some() {
+            self.page = None;
+            self.requested_page = None;
+        }
+        // The deadline is one interval, because the next heartbeat supersedes a retry of this one.
+        let response = self
+            .meta
+            .call(self.interval.max(Duration::from_secs(1)), |mut client| {
+                let request = request.clone();
+                async move { client.heartbeat(request).await }
+            })
+            .await;
+        if response.is_err() {
+            // Confirmations need not be restored: the leader requests them again.
+            unreachable
+                .into_iter()
+                .for_each(|peer| self.node.changes.restore_unreachable(peer));
+            if full_report_due {
+                self.node.changes.restore_full_report_due();
+            }
+        } else if has_page {
+            failpoint::hit(Failpoint::ChunkReportSent);
+        }
+        response
+    }
+
+    fn is_deposed(&mut self, response: &HeartbeatResponse) -> bool {
+        if self.is_stale_epoch(response.epoch) {
+            return true;
+        }
+        let term = (response.epoch, response.leader_term);
+        if term < self.term {
+            tracing::debug!(?term, seen = ?self.term, "ignoring a response from a deposed leader");
+            return true;
+        }
+        // A leader that restarted within its term has also forgotten the lost replicas.
+        if term > self.term || response.leader_incarnation != self.leader_incarnation {
+            self.term = term;
+            self.leader_incarnation = response.leader_incarnation;
+            self.resend_losses();
+        }
+        false
+    }
+
+    /// Returns whether a response comes from metadata nodes that a restore or rescue has replaced.
+    /// If so, switches to another node. Their commands must be ignored because they would delete
+    /// newer data.
+    fn is_stale_epoch(&mut self, epoch: u64) -> bool {
+        let seen = self.identity.membership().map_or(0, |member| member.epoch);
+        if epoch >= seen {
+            return false;
+        }
+        if !self.failing {
+            tracing::warn!(
+                epoch,
+                seen,
+                "ignoring metadata nodes that were replaced by a later restore: stop them. If \
+                 there are no other metadata nodes, a clock was wrong during the restore: \
+                 stop one and run `dfs-meta rescue --epoch-above {seen}` on it"
+            );
+        }
+        self.failing = true;
+        self.meta.leave();
+        true
+    }
+
+    /// Returns whether the metadata was restored or rescued. If so, the node must register again to
+    /// learn its id before it executes any command.
+    fn is_new_epoch(&self, response: &HeartbeatResponse) -> bool {
+        self.identity
+            .membership()
+            .is_some_and(|member| member.epoch < response.epoch)
+    }
+
+    /// Updates the addresses of the metadata nodes and persists them for the next start.
+    fn update_meta_addresses(&self, addresses: &[String]) {
+        if !self.meta.learn(addresses) {
+            return;
+        }
+        let node = self.node.clone();
+        let lock = self.save_addresses_lock.clone();
+        let addresses = addresses.to_vec();
+        // Write in the background, because heartbeats must not wait for a hung disk.
+        self.node.spawn_until_stop(async move {
+            let _guard = lock.lock().await;
+            for disk in node.volumes.iter() {
+                let disk = disk.clone();
+                let addresses = addresses.clone();
+                let error = match node
+                    .pool
+                    .run(move || disk.save_meta_addresses(&addresses))
+                    .await
+                {
+                    Ok(Ok(())) => continue,
+                    Ok(Err(error)) => error.to_string(),
+                    Err(error) => error.to_string(),
+                };
+                tracing::warn!(error, "cannot save the addresses of the metadata nodes");
+            }
+        });
+    }
+
+    /// Dispatches the commands in a heartbeat response.
+    fn dispatch_commands(&mut self, response: HeartbeatResponse) {
+        self.update_meta_addresses(&response.meta_addresses);
+        self.node.changes.acknowledge(response.acked_seq);
+        self.deletes.submit(
+            response
+                .delete
+                .iter()
+                .filter_map(|id| convert::chunk_id(id).ok()),
+            self.term,
+        );
+        self.repairs
+            .submit(&response.repair, response.repair_streams);
+        self.node.verify_queue.submit(
+            response
+                .verify
+                .iter()
+                .filter_map(|id| convert::chunk_id(id).ok()),
+        );
+        if let Some(command) = response.scrub {
+            self.apply_scrub_command(command);
+        }
+        match response.full_report {
+            Some(request) => self.request_page(&request),
+            None => {
+                self.page = None;
+                self.requested_page = None;
+                self.node.changes.end_page();
+            }
+        }
+    }
+
+    /// Applies a scrub command exactly once. It is acknowledged after it has been persisted.
+    fn apply_scrub_command(&mut self, command: v1::ScrubCommand) {
+        match ScrubCommand::try_from(command) {
+            Ok(command) if command.seq == self.scrub_seq.0 => {}
+            Ok(command) => {
+                self.node
+                    .scrubbers
+                    .iter()
+                    .for_each(|scrubber| scrubber.apply_command(command));
+                self.scrub_seq.0 = command.seq;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "ignoring an unknown scrub command")
+            }
+        }
+    }
+
+    /// Starts listing a full-report page, unless that page is already in progress.
+    fn request_page(&mut self, request: &ChunkReportRequest) {
+        let after = match convert::chunk_id(&request.after) {
+            Ok(id) => Some(id),
+            Err(_) if request.after.is_empty() => None,
+            Err(error) => {
+                tracing::warn!(%error, "ignoring a malformed request for a chunk report page");
+                return;
+            }
+        };
+        let run = request.report_id;
+        let limit = request.limit.clamp(1, PAGE_MAX) as usize;
+        if self.requested_page == Some((run, after)) {
+            return;
+        }
+        self.page = None;
+        self.requested_page = Some((run, after));
+        self.node.changes.start_page();
+        let names_only = request.ids_only;
+        let node = self.node.clone();
+        let pages = self.pages.0.clone();
+        self.node.spawn_until_stop(async move {
+            let disks = node.volumes.clone();
+            let list = move || {
+                if names_only {
+                    disks.list_ids_only(after, limit)
+                } else {
+                    disks.list(after, limit)
+                }
+            };
+            let page = node.with_engine(move |_| list()).await;
+            // The receiver lives as long as the node.
+            let _ = pages.send(ListedPage { run, after, page }).await;
+        });
+    }
+
+    fn on_page_listed(&mut self, listed: ListedPage) {
+        if self.requested_page != Some((listed.run, listed.after)) {
+            return;
+        }
+        match &listed.page {
+            Ok(page) => {
+                for id in &page.damaged {
+                    tracing::warn!(chunk = %id, "chunk has an invalid footer; queued for verification");
+                    self.node.verify_queue.suspect(*id);
+                }
+                self.page = Some(listed);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot list a chunk report page; the leader will request it again");
+                self.requested_page = None;
+            }
+        }
+    }
+
+    async fn refresh_usage(&mut self) {
+        // A hung disk must not block heartbeats, so the previous stats are sent on timeout. The
+        // query is kept rather than restarted, because on a busy node a new one would never reach
+        // the front of the I/O queue.
+        let mut stats_query = self.stats_query.take().unwrap_or_else(|| {
+            let node = self.node.clone();
+            let scrubbers = self.node.scrubbers.clone();
+            tokio::spawn(async move {
+                node.with_engine(move |engine| {
+                    Ok((engine.usage()?, message::disk_reports(&scrubbers)))
+                })
+                .await
+            })
+        });
+        match timeout(USAGE_WAIT, &mut stats_query).await {
+            Ok(Ok(Ok((usage, disks)))) => {
+                self.node.record_disk_reports(&disks);
+                self.usage = usage;
+                self.disks = disks;
+            }
+            Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot query free space"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot query free space"),
+            Err(_) => {
+                tracing::debug!("the free space query timed out; sending the previous stats");
+                self.stats_query = Some(stats_query);
+            }
+        }
+    }
+
+    /// Logs the first of consecutive failures at info level and the rest at debug level. Leader
+    /// changes are normal, and the leader reports unresponsive nodes.
+    fn log_failure(&mut self, what: &str, error: &RpcError) {
+        if self.failing {
+            tracing::debug!(%error, "{what}");
+        } else {
+            tracing::info!(%error, "{what}");
+        }
+        self.failing = true;
+    }
+}
+
+/// Returns whether a registration error is permanent.
+fn is_permanent(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::WrongCluster
+            | ErrorCode::WrongNode
+            | ErrorCode::Incompatible
+            | ErrorCode::InvalidArgument
+            // The node was decommissioned.
+            | ErrorCode::NotPermitted
+    )
+}
+
+fn membership(response: &RegisterNodeResponse) -> Result<NodeMembership, RpcError> {
+    Ok(NodeMembership {
+        cluster: convert::cluster_id(&response.cluster_id)?,
+        node: dfs_common::NodeId(response.node_id),
+        epoch: response.epoch,
+    })
+}

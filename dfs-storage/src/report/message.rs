@@ -1,0 +1,128 @@
+//! Builds the heartbeat request.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, disk_report::DiskReport};
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{self, ChunkReportPage, HeartbeatRequest, QuarantinedReplica},
+};
+
+use crate::{
+    engine::{ChunkEngine as _, ChunkEntry, ChunkPage, SpaceUsage},
+    node::StorageNode,
+    report::chunk_report::CorruptReplica,
+    tasks::scrub::Scrubber,
+};
+
+/// A full-report page requested by the leader.
+#[derive(Debug)]
+pub(super) struct ListedPage {
+    pub(super) run: u64,
+    pub(super) after: Option<ChunkId>,
+    pub(super) page: Result<ChunkPage, RpcError>,
+}
+
+impl ListedPage {
+    /// Applies recent changes to the page and converts it to its wire form. Call this after taking
+    /// the incremental report of the same heartbeat.
+    ///
+    /// Returns `None` if a page other than the last has become empty: the leader could not tell
+    /// where it ended, so it must be listed again.
+    fn to_wire(&self, node: &StorageNode) -> Option<ChunkReportPage> {
+        let mut page = self.page.as_ref().ok()?.clone();
+        node.changes.update_page(&mut page, self.after);
+        if page.chunks.is_empty() && !page.last {
+            return None;
+        }
+        Some(ChunkReportPage {
+            after: self
+                .after
+                .map(|id| id_bytes(id.as_bytes()))
+                .unwrap_or_default(),
+            chunks: wire_entries(&page.chunks),
+            last: page.last,
+            report_id: self.run,
+        })
+    }
+}
+
+pub(super) fn heartbeat(
+    node: &StorageNode,
+    incarnation: u64,
+    usage: SpaceUsage,
+    unreachable: &[NodeId],
+    listed: Option<&ListedPage>,
+) -> Result<HeartbeatRequest, RpcError> {
+    let member = node.member()?;
+    let report = node.changes.next_report();
+    let listed = listed.and_then(|listed| listed.to_wire(node));
+    Ok(HeartbeatRequest {
+        node_id: member.node.0,
+        incarnation,
+        capacity_bytes: usage.capacity_bytes,
+        used_bytes: usage.used_bytes,
+        chunk_count: usage.chunks,
+        added: wire_entries(&report.added),
+        removed: wire_ids(&report.removed),
+        deleted: wire_ids(&report.deleted),
+        unreachable: unreachable.iter().map(|node| node.0).collect(),
+        report_seq: report.seq,
+        active_streams: node.counters.streams.load(Ordering::Relaxed),
+        full_report: listed,
+        quarantined: report
+            .quarantined
+            .iter()
+            .map(|replica| quarantined(replica))
+            .collect(),
+        disk_events: report.events.iter().map(Into::into).collect(),
+        now_ns: unix_now_ns(),
+        ..HeartbeatRequest::default()
+    })
+}
+
+fn quarantined(replica: &CorruptReplica) -> QuarantinedReplica {
+    QuarantinedReplica {
+        chunk_id: id_bytes(replica.id.as_bytes()),
+        disk_id: id_bytes(replica.disk.as_bytes()),
+        disk: replica.path.clone(),
+        reason: replica.reason.clone(),
+    }
+}
+
+/// Builds a report for each volume. Blocks on `statvfs`.
+pub(super) fn disk_reports(scrubbers: &[Arc<Scrubber>]) -> Vec<DiskReport> {
+    scrubbers.iter().map(|scrubber| disk(scrubber)).collect()
+}
+
+fn disk(scrubber: &Scrubber) -> DiskReport {
+    let disk = scrubber.volume();
+    let stats = disk.with_engine(|engine| Ok((engine.usage()?, engine.quarantine_size())));
+    // A failing volume is reported as empty for the few seconds until it goes offline.
+    let (usage, quarantined) = stats.unwrap_or_default();
+    DiskReport {
+        id: disk.id(),
+        path: disk.path().display().to_string(),
+        failure: disk.offline_reason(),
+        capacity_bytes: usage.capacity_bytes,
+        used_bytes: usage.used_bytes,
+        chunk_count: usage.chunks,
+        quarantined,
+        scrub: scrubber.report(),
+    }
+}
+
+fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
+    let wire = |entry: &ChunkEntry| v1::ChunkEntry {
+        chunk_id: id_bytes(entry.id.as_bytes()),
+        file_id: id_bytes(entry.file_id.as_bytes()),
+        length: entry.length,
+    };
+    chunks.iter().map(wire).collect()
+}
+
+fn wire_ids(wire_ids: &[ChunkId]) -> Vec<Bytes> {
+    wire_ids.iter().map(|id| id_bytes(id.as_bytes())).collect()
+}

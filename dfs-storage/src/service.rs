@@ -1,0 +1,127 @@
+//! The gRPC services of a storage node, and the upload pipeline behind them.
+//!
+//! RPCs that carry chunk data are intercepted and handled on raw HTTP bodies, because the generated
+//! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
+//! same.
+
+mod control;
+mod get;
+pub mod inflight_writes;
+pub mod ingest;
+mod put;
+mod replica;
+pub mod replicate;
+mod validate;
+
+use std::{
+    convert::Infallible,
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use dfs_proto::{stall_timeout::TrafficCounter, v1::storage_service_server::StorageServiceServer};
+use http::{Request, Response};
+use tonic::{body::Body, server::NamedService};
+use tower_service::Service;
+
+use crate::node::StorageNode;
+
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+/// `dfs.v1.StorageService`.
+#[derive(Clone, Debug)]
+pub struct StorageRouter {
+    node: Arc<StorageNode>,
+    control: StorageServiceServer<control::ControlService>,
+}
+
+impl StorageRouter {
+    /// Creates the service for `node`.
+    #[must_use]
+    pub fn new(node: Arc<StorageNode>) -> Self {
+        let control = StorageServiceServer::new(control::ControlService::new(node.clone()));
+        Self { node, control }
+    }
+}
+
+impl NamedService for StorageRouter {
+    const NAME: &'static str = "dfs.v1.StorageService";
+}
+
+impl Service<Request<Body>> for StorageRouter {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        let node = self.node.clone();
+        match request.uri().path() {
+            "/dfs.v1.StorageService/PutChunk" => {
+                let traffic = traffic(&request);
+                Box::pin(
+                    async move { Ok(put::put_chunk(node, request.into_body(), traffic).await) },
+                )
+            }
+            "/dfs.v1.StorageService/GetChunk" => {
+                Box::pin(async move { Ok(get::get_chunk(node, request.into_body()).await) })
+            }
+            _ => Box::pin(self.control.call(request)),
+        }
+    }
+}
+
+/// Returns the traffic counter of the connection that carried `request`.
+fn traffic(request: &Request<Body>) -> TrafficCounter {
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("every connection has a traffic counter")
+}
+
+/// `dfs.v1.ReplicationService`.
+#[derive(Clone, Debug)]
+pub struct ReplicationRouter {
+    node: Arc<StorageNode>,
+}
+
+impl ReplicationRouter {
+    /// Creates the service for `node`.
+    #[must_use]
+    pub fn new(node: Arc<StorageNode>) -> Self {
+        Self { node }
+    }
+}
+
+impl NamedService for ReplicationRouter {
+    const NAME: &'static str = "dfs.v1.ReplicationService";
+}
+
+impl Service<Request<Body>> for ReplicationRouter {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        let node = self.node.clone();
+        Box::pin(async move {
+            Ok(match request.uri().path() {
+                crate::service::replicate::PATH => {
+                    let traffic = traffic(&request);
+                    replica::replicate_chunk(&node, request.into_body(), traffic)
+                }
+                _ => tonic::Status::unimplemented("unknown method").into_http(),
+            })
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! The unary RPCs: delete, verify, stat and status.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+};
+
+use bytes::Bytes;
+use dfs_common::ErrorCode;
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, storage_service_server::StorageService},
+};
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::validate;
+use crate::{engine::EngineError, node::StorageNode};
+
+/// Maximum number of chunks per `StatChunks` request.
+const STAT_MAX: usize = 4096;
+
+/// Implements the generated service.
+#[derive(Debug)]
+pub(super) struct ControlService {
+    node: Arc<StorageNode>,
+}
+
+impl ControlService {
+    pub(super) fn new(node: Arc<StorageNode>) -> Self {
+        Self { node }
+    }
+
+    async fn delete(
+        &self,
+        request: v1::DeleteChunkRequest,
+    ) -> Result<v1::DeleteChunkResponse, RpcError> {
+        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
+        let id = validate::chunk_id(&request.chunk_id)?;
+        let existed = self
+            .node
+            .with_engine(move |engine| engine.delete(id))
+            .await?;
+        if existed {
+            self.node.changes.record_removed(id);
+        }
+        Ok(v1::DeleteChunkResponse { existed })
+    }
+
+    async fn verify(
+        &self,
+        request: v1::VerifyChunkRequest,
+    ) -> Result<v1::VerifyChunkResponse, RpcError> {
+        validate::destination(&self.node, &request.cluster_id, request.node_id)?;
+        let id = validate::chunk_id(&request.chunk_id)?;
+        let info = self
+            .node
+            .with_engine(move |engine| match engine.verify(id) {
+                // The error is limited to this replica, so report it as corrupt.
+                Err(error) if error.is_file_error() => Err(EngineError::Corrupt {
+                    id,
+                    reason: error.to_string(),
+                }),
+                verified => verified,
+            })
+            .await
+            .inspect_err(|error| self.node.on_read_error(id, error))?;
+        Ok(v1::VerifyChunkResponse {
+            length: info.length,
+            sha256: Bytes::copy_from_slice(&info.sha256),
+        })
+    }
+
+    async fn stat(
+        &self,
+        request: v1::StatChunksRequest,
+    ) -> Result<v1::StatChunksResponse, RpcError> {
+        if request.chunk_ids.len() > STAT_MAX {
+            return Err(RpcError::new(
+                ErrorCode::InvalidArgument,
+                format!("cannot stat more than {STAT_MAX} chunks in one request"),
+            ));
+        }
+        let ids = request
+            .chunk_ids
+            .iter()
+            .map(|id| convert::chunk_id(id))
+            .collect::<Result<Vec<_>, _>>()?;
+        let node = self.node.clone();
+        let find = move |id| match node.stat_chunk(id) {
+            // Report an unreadable replica as missing rather than failing the whole request.
+            Err(error) if error.is_file_error() => {
+                node.verify_queue.suspect(id);
+                Ok(None)
+            }
+            found => found,
+        };
+        let found = self
+            .node
+            .with_engine(move |_| ids.into_iter().map(find).collect::<Result<Vec<_>, _>>())
+            .await?;
+        let (present, verified_ns) = found
+            .into_iter()
+            .map(|found| (found.is_some(), found.unwrap_or(0)))
+            .unzip();
+        Ok(v1::StatChunksResponse {
+            present,
+            verified_ns,
+        })
+    }
+
+    async fn status(&self) -> Result<v1::NodeStatusResponse, RpcError> {
+        let usage = self.node.with_engine(|engine| engine.usage()).await?;
+        let member = self.node.membership.get();
+        Ok(v1::NodeStatusResponse {
+            node_id: member.map_or(0, |member| member.node.0),
+            cluster_id: member
+                .map(|member| Bytes::copy_from_slice(member.cluster.as_bytes()))
+                .unwrap_or_default(),
+            name: self.node.name.clone(),
+            capacity_bytes: usage.capacity_bytes,
+            used_bytes: usage.used_bytes,
+            chunk_count: usage.chunks,
+            bytes_written: self.node.counters.bytes_written.load(Ordering::Relaxed),
+            bytes_read: self.node.counters.bytes_read.load(Ordering::Relaxed),
+        })
+    }
+}
+
+fn to_response<T>(result: Result<T, RpcError>) -> Result<Response<T>, Status> {
+    result.map(Response::new).map_err(Status::from)
+}
+
+/// The error for streaming RPCs, which are intercepted before they reach the generated server.
+fn intercepted() -> Status {
+    RpcError::new(
+        ErrorCode::Internal,
+        "a streaming RPC reached the unary handler",
+    )
+    .into()
+}
+
+#[tonic::async_trait]
+impl StorageService for ControlService {
+    type GetChunkStream = Pin<Box<dyn Stream<Item = Result<v1::GetChunkResponse, Status>> + Send>>;
+
+    async fn put_chunk(
+        &self,
+        _: Request<Streaming<v1::PutChunkRequest>>,
+    ) -> Result<Response<v1::PutChunkResponse>, Status> {
+        Err(intercepted())
+    }
+
+    async fn get_chunk(
+        &self,
+        _: Request<v1::GetChunkRequest>,
+    ) -> Result<Response<Self::GetChunkStream>, Status> {
+        Err(intercepted())
+    }
+
+    async fn delete_chunk(
+        &self,
+        request: Request<v1::DeleteChunkRequest>,
+    ) -> Result<Response<v1::DeleteChunkResponse>, Status> {
+        to_response(self.delete(request.into_inner()).await)
+    }
+
+    async fn verify_chunk(
+        &self,
+        request: Request<v1::VerifyChunkRequest>,
+    ) -> Result<Response<v1::VerifyChunkResponse>, Status> {
+        to_response(self.verify(request.into_inner()).await)
+    }
+
+    async fn stat_chunks(
+        &self,
+        request: Request<v1::StatChunksRequest>,
+    ) -> Result<Response<v1::StatChunksResponse>, Status> {
+        to_response(self.stat(request.into_inner()).await)
+    }
+
+    async fn node_status(
+        &self,
+        _: Request<v1::NodeStatusRequest>,
+    ) -> Result<Response<v1::NodeStatusResponse>, Status> {
+        to_response(self.status().await)
+    }
+}

@@ -1,0 +1,418 @@
+//! `GetChunk`: sends a chunk or a range of it.
+//!
+//! The range is extended to 64 KiB block boundaries, so that the client can verify it with the
+//! block checksums in the header. A small range is read by one I/O job and sent as one message. A
+//! larger one is streamed with a few messages of read-ahead.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
+use dfs_proto::{
+    status::RpcError,
+    stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
+    v1::{GetChunkHeader, GetChunkRequest},
+};
+use http::Response;
+use tokio::time::{sleep, timeout};
+use tonic::body::Body;
+
+use super::validate;
+use crate::{
+    budget::{MemoryBudget, MemoryPermit, WeakPermit},
+    buffers::BufferGuard,
+    engine::{ChunkEngine as _, ChunkInfo, EngineError, StoredChunk},
+    node::StorageNode,
+};
+
+/// Ranges up to this many bytes are read by a single I/O job.
+const SMALL_BYTES: u32 = 128 << 10;
+/// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
+const FRAMES: usize = 8;
+/// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
+/// its own consumer.
+const READER_STALL_FACTOR: u32 = 6;
+/// How long a stream with no message in flight waits for shared memory before it uses its reserved
+/// block.
+const MEMORY_WAIT: Duration = Duration::from_millis(20);
+
+pub(super) async fn get_chunk(node: Arc<StorageNode>, body: Body) -> Response<Body> {
+    match handle(&node, body).await {
+        Ok(body) => stream::response(body),
+        Err(error) => stream::error_response(error),
+    }
+}
+
+async fn handle(node: &Arc<StorageNode>, body: Body) -> Result<Body, RpcError> {
+    let mut reader = MessageReader::new(body);
+    let request = timeout(
+        node.limits.stall,
+        stream::read_message::<GetChunkRequest>(&mut reader),
+    )
+    .await
+    .map_err(|_| {
+        RpcError::new(
+            ErrorCode::TimedOut,
+            "timed out waiting for the request message",
+        )
+    })??
+    .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "the request is empty"))?;
+    validate::destination(node, &request.cluster_id, request.node_id)?;
+    let id = validate::chunk_id(&request.chunk_id)?;
+    let opened = {
+        let reading = node.clone();
+        node.pool
+            .run(move || open_and_read_small(&reading, id, request.offset, request.length))
+            .await?
+    };
+    let (mut sender, body) = stream::body(FRAMES);
+    let (chunk, range) = match opened.map_err(|error| failed(node, id, error))? {
+        OpenedChunk::Large(chunk, range) => (chunk, range),
+        OpenedChunk::Small(header, data) => {
+            node.counters
+                .bytes_read
+                .fetch_add(data.len() as u64, Ordering::Relaxed);
+            let sent = async {
+                sender.send(Some(&header), data).await?;
+                sender.finish().await
+            };
+            // The body buffers these few frames without blocking, and it cannot be closed yet.
+            let _: Result<(), StreamClosed> = sent.await;
+            return Ok(body);
+        }
+    };
+    let header = range.header(chunk.info());
+    let task_node = node.clone();
+    node.tasks.spawn(async move {
+        let _guard = task_node.stream_guard();
+        if let Err(error) = send_range(&task_node, chunk, range, header, &mut sender).await {
+            match error {
+                SendError::Closed => {}
+                SendError::Failed(error) => {
+                    let _ = sender.fail(error).await;
+                }
+            }
+            return;
+        }
+        let _ = sender.finish().await;
+    });
+    Ok(body)
+}
+
+fn failed(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
+    let error = node.to_rpc_error(error);
+    node.on_read_error(id, &error);
+    error
+}
+
+/// A block-aligned range of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct BlockRange {
+    offset: u32,
+    length: u32,
+}
+
+impl BlockRange {
+    /// Extends the requested range to block boundaries. A `length` of 0 means to the end of the
+    /// chunk.
+    fn aligned(info: &ChunkInfo, offset: u32, length: u32) -> Result<Self, EngineError> {
+        let block = BLOCK_BYTES as u64;
+        let end = if length == 0 {
+            u64::from(info.length)
+        } else {
+            u64::from(offset) + u64::from(length)
+        };
+        if offset >= info.length || end > u64::from(info.length) {
+            return Err(EngineError::Length {
+                id: info.id,
+                expected: end,
+                found: info.length.into(),
+            });
+        }
+        let start = u64::from(offset) / block * block;
+        let end = end.next_multiple_of(block).min(info.length.into());
+        let narrow = |number: u64| u32::try_from(number).expect("at most the chunk's length");
+        Ok(Self {
+            offset: narrow(start),
+            length: narrow(end - start),
+        })
+    }
+
+    fn header(self, info: &ChunkInfo) -> GetChunkHeader {
+        let first = self.offset as usize / BLOCK_BYTES;
+        let blocks = (self.length as usize).div_ceil(BLOCK_BYTES);
+        GetChunkHeader {
+            chunk_length: info.length,
+            offset: self.offset,
+            length: self.length,
+            sha256: Bytes::copy_from_slice(&info.sha256),
+            block_crc32c: info.block_crcs[first..first + blocks].to_vec(),
+        }
+    }
+}
+
+enum OpenedChunk {
+    Large(Arc<dyn StoredChunk>, BlockRange),
+    /// The range has been read and the chunk closed on the I/O pool, which saves a thread switch.
+    Small(GetChunkHeader, Bytes),
+}
+
+/// Opens a chunk, and reads the range immediately if it is small and memory is available.
+fn open_and_read_small(
+    node: &StorageNode,
+    id: ChunkId,
+    offset: u32,
+    length: u32,
+) -> Result<OpenedChunk, EngineError> {
+    let chunk = node.volumes.open(id)?;
+    let range = BlockRange::aligned(chunk.info(), offset, length)?;
+    let wanted = Some(range.length).filter(|length| *length <= SMALL_BYTES);
+    let Some(permit) = wanted.and_then(|length| node.budgets.reads.try_acquire(length as usize))
+    else {
+        return Ok(OpenedChunk::Large(chunk, range));
+    };
+    let guard = BufferGuard {
+        permit: Some(permit),
+        stream: Arc::default(),
+    };
+    let mut buffer = node.buffers.acquire(range.length as usize, guard);
+    read(
+        chunk.as_ref(),
+        range.offset,
+        buffer.as_mut_slice(),
+        node.limits.verify_reads,
+    )?;
+    Ok(OpenedChunk::Small(
+        range.header(chunk.info()),
+        buffer.freeze(),
+    ))
+}
+
+fn read(
+    chunk: &dyn StoredChunk,
+    offset: u32,
+    buffer: &mut [u8],
+    verify: bool,
+) -> Result<(), EngineError> {
+    chunk.read_at(buffer, offset)?;
+    if verify {
+        let info = chunk.info();
+        info.verify_blocks(offset, buffer)
+            .map_err(|mismatch| EngineError::Corrupt {
+                id: info.id,
+                reason: mismatch.to_string(),
+            })?;
+    }
+    Ok(())
+}
+
+enum SendError {
+    Closed,
+    Failed(RpcError),
+}
+
+async fn send_range(
+    node: &Arc<StorageNode>,
+    chunk: Arc<dyn StoredChunk>,
+    range: BlockRange,
+    header: GetChunkHeader,
+    sender: &mut BodySender,
+) -> Result<(), SendError> {
+    let mut header = Some(header);
+    let mut memory = StreamMemory::new(&node.budgets.reads);
+    let stall = node.limits.stall * READER_STALL_FACTOR;
+    let mut offset = range.offset;
+    let end = range.offset + range.length;
+    let verify = node.limits.verify_reads;
+    while offset < end {
+        let wanted = (end - offset).min(MESSAGE_BYTES as u32);
+        let (length, guard) = memory
+            .acquire(wanted, stall)
+            .await
+            .map_err(SendError::Failed)?;
+        let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
+        let mut buffer = node.buffers.acquire(length as usize, guard);
+        let part = chunk.clone();
+        let filled = node.pool.run(move || {
+            read(part.as_ref(), offset, buffer.as_mut_slice(), verify).map(|()| buffer)
+        });
+        let buffer = filled
+            .await
+            .map_err(|error| {
+                weak_permit.iter().for_each(WeakPermit::release);
+                SendError::Failed(error)
+            })?
+            .map_err(|error| SendError::Failed(failed(node, chunk.info().id, error)))?;
+        match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
+            Ok(Ok(())) => {}
+            Ok(Err(StreamClosed)) => return Err(SendError::Closed),
+            Err(_) => {
+                let message = format!("the client accepted no data for {stall:?}");
+                return Err(SendError::Failed(RpcError::new(
+                    ErrorCode::TimedOut,
+                    message,
+                )));
+            }
+        }
+        node.counters
+            .bytes_read
+            .fetch_add(length.into(), Ordering::Relaxed);
+        offset += length;
+    }
+    Ok(())
+}
+
+/// Allocates memory for the messages of one stream.
+struct StreamMemory<'a> {
+    shared: &'a MemoryBudget,
+    /// One block reserved for this stream, so that stalled readers cannot starve it. Used when the
+    /// shared budget is exhausted and no message is in flight.
+    reserved: MemoryBudget,
+    /// A request for shared memory that is still waiting. It keeps its queue position, so that the
+    /// stream eventually returns to full-size messages.
+    waiting: Option<Pin<Box<dyn Future<Output = MemoryPermit> + Send + 'a>>>,
+    /// Cloned into every message in flight.
+    in_flight: Arc<()>,
+}
+
+impl<'a> StreamMemory<'a> {
+    fn new(shared: &'a MemoryBudget) -> Self {
+        Self {
+            shared,
+            reserved: MemoryBudget::new(BLOCK_BYTES),
+            waiting: None,
+            in_flight: Arc::default(),
+        }
+    }
+
+    /// Acquires memory for the next message of up to `wanted` bytes, and returns the granted
+    /// length.
+    async fn acquire(
+        &mut self,
+        wanted: u32,
+        stall: Duration,
+    ) -> Result<(u32, BufferGuard), RpcError> {
+        let budget = self.shared;
+        let mut is_waiting = self.waiting.is_none();
+        let mut shared = self.waiting.take().unwrap_or_else(|| {
+            Box::pin(async move {
+                loop {
+                    match budget.acquire(wanted as usize).await {
+                        Ok(permit) => break permit,
+                        Err(_) => sleep(MEMORY_WAIT).await, // the wait queue is full
+                    }
+                }
+            })
+        });
+        let own = async {
+            while is_waiting {
+                sleep(MEMORY_WAIT).await;
+                is_waiting = Arc::strong_count(&self.in_flight) > 1;
+            }
+            loop {
+                if let Ok(permit) = self.reserved.acquire(BLOCK_BYTES).await {
+                    break permit;
+                }
+            }
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                permit = &mut shared => (permit, true),
+                permit = own => (permit, false),
+            }
+        };
+        let late = |_| {
+            RpcError::new(
+                ErrorCode::Overloaded,
+                "cannot allocate memory for the read before its deadline",
+            )
+        };
+        let (permit, is_shared) = timeout(stall, either).await.map_err(late)?;
+        self.waiting = Some(shared).filter(|_| !is_shared);
+        let length = if is_shared {
+            wanted
+        } else {
+            wanted.min(BLOCK_BYTES as u32)
+        };
+        Ok((
+            length,
+            BufferGuard {
+                permit: Some(permit),
+                stream: self.in_flight.clone(),
+            },
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::FileId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stream_uses_reserved_block_when_budget_is_exhausted() {
+        const ALL: u32 = MESSAGE_BYTES as u32;
+        let budget = MemoryBudget::new(MESSAGE_BYTES);
+        let stall = Duration::from_secs(60);
+        let mut other = StreamMemory::new(&budget);
+        let mut stream = StreamMemory::new(&budget);
+        let (length, stalled) = other.acquire(ALL, stall).await.expect("free");
+        assert_eq!(length, ALL);
+        for _ in 0..3 {
+            let (length, _guard) = stream.acquire(ALL, stall).await.expect("reserved block");
+            assert_eq!(length, BLOCK_BYTES as u32);
+        }
+        let mut third = StreamMemory::new(&budget);
+        let _block = third.acquire(ALL, stall).await.expect("reserved block");
+        assert!(
+            third.acquire(ALL, Duration::from_millis(1)).await.is_err(),
+            "only one block is reserved"
+        );
+        let mut later = StreamMemory::new(&budget);
+        drop(later.acquire(ALL, stall).await.expect("reserved block"));
+        drop(stalled);
+        assert_eq!(
+            later.acquire(ALL, stall).await.expect("reserved block").0,
+            BLOCK_BYTES as u32,
+            "an earlier waiter has priority"
+        );
+        let (length, _message) = stream.acquire(ALL, stall).await.expect("free again");
+        assert_eq!(length, ALL);
+    }
+
+    #[test]
+    fn ranges_are_block_aligned_and_validated() {
+        let info = ChunkInfo {
+            id: ChunkId([1; 32]),
+            file_id: FileId([0; 16]),
+            length: 200_000,
+            sha256: [0; 32],
+            block_crcs: vec![1, 2, 3, 4],
+        };
+        let range = |offset, length| {
+            BlockRange::aligned(&info, offset, length)
+                .map(|r| (r.offset, r.length))
+                .ok()
+        };
+        assert_eq!(range(0, 0), Some((0, 200_000)));
+        assert_eq!(range(65_535, 2), Some((0, 131_072)));
+        assert_eq!(range(65_536, 1), Some((65_536, 65_536)));
+        assert_eq!(range(199_999, 1), Some((196_608, 3_392)));
+        assert_eq!(range(199_999, 2), None);
+        assert_eq!(range(200_000, 0), None);
+        assert_eq!(range(1, u32::MAX), None);
+        let header = BlockRange::aligned(&info, 70_000, 70_000)
+            .expect("inside")
+            .header(&info);
+        assert_eq!(
+            (header.offset, header.length, header.block_crc32c),
+            (65_536, 131_072, vec![2, 3])
+        );
+    }
+}

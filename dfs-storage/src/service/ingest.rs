@@ -1,0 +1,447 @@
+//! Streams chunk data from the network to the local disk and to other nodes.
+//!
+//! ```text
+//! ChunkReceiver: batches of about 256 KiB ─┬─► queue ─► write_local (I/O pool)
+//!                                          ├─► queue ─► replicate::send (node 2)
+//!                                          └─► queue ─► replicate::send (node 3)
+//! ```
+//!
+//! A batch holds references to the received buffers, so nothing is copied. Each queue holds at most
+//! one chunk, whose memory is acquired from the budget before the first byte is read. A slow
+//! consumer therefore neither blocks the others within a chunk nor holds more than one chunk. Only
+//! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
+//! sender has aborted and the consumers discard their data.
+
+use std::{
+    mem,
+    ops::ControlFlow,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use dfs_common::ErrorCode;
+use dfs_proto::{
+    stall_timeout::{StallTimeout, TrafficCounter},
+    status::RpcError,
+    stream::{ChunkStreamReader, StreamItem},
+    v1::PutChunkHeader,
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout, timeout_at},
+};
+
+use crate::{
+    budget::{MemoryBudget, MemoryPermit, WeakPermit},
+    engine::{ChunkEntry, ChunkInfo, ChunkWriter, WriteOutcome},
+    node::StorageNode,
+    service::inflight_writes::WriteGuard,
+};
+
+/// Target batch size: large enough to amortize a thread switch, and small enough that replication
+/// starts before the primary has half of the chunk.
+pub const BATCH_BYTES: usize = 256 << 10;
+/// Smaller pieces are coalesced, which bounds the per-piece overhead that a sender can cause.
+const SMALL_PIECE_BYTES: usize = 4 << 10;
+/// Minimum size of an engine write, if the data arrives in time. Smaller writes reduce disk
+/// throughput; larger ones add latency at the end of the chunk.
+const WRITE_BYTES_MIN: usize = 2 << 20;
+/// Maximum size of an engine write.
+pub const WRITE_BYTES_MAX: usize = 4 << 20;
+
+/// How long a write waits for more data, and how often a transfer checks for memory contention.
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// A sender that has not completed its chunk after this time is considered slow.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// Memory that a slow sender keeps once the budget is contended.
+const SLOW_BYTES: usize = 1 << 20;
+
+/// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
+const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
+
+/// Consecutive pieces of a chunk.
+pub type Batch = Vec<Bytes>;
+
+/// Returns a queue capacity at which sending the batches of a chunk of `length` bytes never blocks.
+#[must_use]
+pub fn queue_length(length: u32) -> usize {
+    length as usize / BATCH_BYTES + 2
+}
+
+/// Returns the number of bytes in a batch.
+#[must_use]
+pub fn batch_bytes(batch: &[Bytes]) -> usize {
+    batch.iter().map(Bytes::len).sum()
+}
+
+/// Coalesces pieces into batches.
+#[derive(Debug, Default)]
+struct Batcher {
+    batch: Batch,
+    bytes: usize,
+    small: BytesMut,
+}
+
+impl Batcher {
+    fn push(&mut self, piece: Bytes) {
+        self.bytes += piece.len();
+        if piece.len() < SMALL_PIECE_BYTES {
+            self.small.extend_from_slice(&piece);
+        } else {
+            self.flush_small();
+            self.batch.push(piece);
+        }
+    }
+
+    fn flush_small(&mut self) {
+        if !self.small.is_empty() {
+            self.batch.push(self.small.split().freeze());
+        }
+    }
+
+    fn take(&mut self) -> Batch {
+        self.flush_small();
+        self.bytes = 0;
+        mem::take(&mut self.batch)
+    }
+}
+
+/// Waits for the next `part` of an incoming chunk, with a stall timeout of `stall`. Time during
+/// which the connection (measured by `traffic`) carries other chunks does not count.
+///
+/// # Errors
+/// The wait timed out, or the part could not be read.
+pub async fn with_stall_timeout<T>(
+    traffic: &TrafficCounter,
+    stall: Duration,
+    part: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
+    let mut patience = StallTimeout::new(traffic, stall, INTERLEAVED_BYTES_MAX).on_one_connection();
+    let stalled = |late| RpcError::new(ErrorCode::TimedOut, format!("the sender stalled: {late}"));
+    patience.wait(part).await.map_err(stalled)?
+}
+
+/// Reads the data of one chunk from the network in batches.
+pub struct ChunkReceiver<'a> {
+    reader: &'a mut ChunkStreamReader<PutChunkHeader>,
+    traffic: &'a TrafficCounter,
+    stall: Duration,
+    remaining: usize,
+    batcher: Batcher,
+}
+
+impl<'a> ChunkReceiver<'a> {
+    /// Creates a receiver of exactly `length` bytes. Each read has the timeout of
+    /// [`with_stall_timeout`].
+    #[must_use]
+    pub fn new(
+        reader: &'a mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &'a TrafficCounter,
+        length: u32,
+        stall: Duration,
+    ) -> Self {
+        Self {
+            reader,
+            traffic,
+            stall,
+            remaining: length as usize,
+            batcher: Batcher::default(),
+        }
+    }
+
+    /// Returns the next batch, or `None` if the stream ended at the declared length.
+    ///
+    /// # Errors
+    /// The stream failed, stalled, or does not match the declared length.
+    pub async fn next(&mut self) -> Result<Option<Batch>, RpcError> {
+        loop {
+            let item = with_stall_timeout(self.traffic, self.stall, self.reader.next()).await?;
+            match item {
+                Some(StreamItem::Data(piece)) => {
+                    let Some(remaining) = self.remaining.checked_sub(piece.len()) else {
+                        return Err(RpcError::new(
+                            ErrorCode::InvalidArgument,
+                            "the stream exceeds the declared chunk length",
+                        ));
+                    };
+                    self.remaining = remaining;
+                    self.batcher.push(piece);
+                    if self.batcher.bytes >= BATCH_BYTES || remaining == 0 {
+                        return Ok(Some(self.batcher.take()));
+                    }
+                }
+                Some(StreamItem::Header(_)) => {
+                    return Err(RpcError::new(
+                        ErrorCode::InvalidArgument,
+                        "the stream contains a second header",
+                    ));
+                }
+                None if self.remaining == 0 => return Ok(None),
+                None => {
+                    let message = format!(
+                        "the stream ended {} bytes before the declared chunk length",
+                        self.remaining
+                    );
+                    return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+                }
+            }
+        }
+    }
+}
+
+/// Shrinks the memory permit of a slow sender when the budget is contended.
+///
+/// The permit covers the whole chunk, so a few clients on slow links would otherwise hold the
+/// budget for minutes while using almost none of it.
+pub struct SlowSenderLimiter<'a> {
+    budget: &'a MemoryBudget,
+    permit: WeakPermit,
+    since: Instant,
+    shrunk: bool,
+}
+
+impl<'a> SlowSenderLimiter<'a> {
+    /// Creates a limiter for a chunk that starts now, with its `permit` from `budget`.
+    #[must_use]
+    pub fn new(budget: &'a MemoryBudget, permit: WeakPermit) -> Self {
+        Self {
+            budget,
+            permit,
+            since: Instant::now(),
+            shrunk: false,
+        }
+    }
+
+    /// Returns the next batch from `receiver`. The previous batches must have been sent to
+    /// `queues`.
+    ///
+    /// # Errors
+    /// See [`ChunkReceiver::next`].
+    pub async fn next(
+        &mut self,
+        receiver: &mut ChunkReceiver<'_>,
+        queues: &[mpsc::Sender<Batch>],
+    ) -> Result<Option<Batch>, RpcError> {
+        if receiver.remaining > 0 {
+            self.shrink_if_contended(queues).await;
+        }
+        let mut next = pin!(receiver.next());
+        loop {
+            match timeout(BATCH_WAIT_MAX, &mut next).await {
+                Ok(batch) => return batch,
+                // A request that is waiting for memory may be blocking the next batch, because both
+                // share a connection.
+                Err(_) => self.shrink_if_contended(queues).await,
+            }
+        }
+    }
+
+    /// Releases most of the permit if the sender is slow and the budget is contended. From then on,
+    /// waits for the consumers to drain their queues before each read.
+    async fn shrink_if_contended(&mut self, queues: &[mpsc::Sender<Batch>]) {
+        if !self.shrunk && (self.since.elapsed() < SLOW_AFTER || !self.budget.is_contended()) {
+            return;
+        }
+        let drained = async {
+            for queue in queues {
+                // A closed queue holds no memory.
+                drop(queue.reserve_many(queue.max_capacity()).await);
+            }
+        };
+        // Wait only briefly: a hung consumer has its own timeout, and a slow link delivers little
+        // meanwhile.
+        let drained = timeout(BATCH_WAIT_MAX, drained).await.is_ok();
+        if drained && !self.shrunk {
+            self.shrunk = true;
+            self.permit.shrink_to(SLOW_BYTES);
+        }
+    }
+}
+
+/// Receives the batches of a chunk and merges them into larger writes.
+struct WriteBatcher {
+    queue: mpsc::Receiver<Batch>,
+    remaining: usize,
+}
+
+impl WriteBatcher {
+    async fn next(&mut self) -> Result<Batch, RpcError> {
+        let aborted = || RpcError::new(ErrorCode::Unavailable, "the sender aborted");
+        let mut batch = self.queue.recv().await.ok_or_else(aborted)?;
+        let mut bytes = batch_bytes(&batch);
+        let end = Instant::now() + BATCH_WAIT_MAX;
+        while bytes < self.remaining.min(WRITE_BYTES_MAX) {
+            let more = if bytes < WRITE_BYTES_MIN {
+                match timeout_at(end, self.queue.recv()).await {
+                    Ok(more) => more.ok_or_else(aborted)?,
+                    Err(_) => break,
+                }
+            } else if let Ok(more) = self.queue.try_recv() {
+                more
+            } else {
+                break;
+            };
+            bytes += batch_bytes(&more);
+            batch.extend(more);
+        }
+        self.remaining = self.remaining.checked_sub(bytes).ok_or_else(aborted)?;
+        Ok(batch)
+    }
+}
+
+/// State of a local write. The file is created lazily, so a chunk that has already arrived in full
+/// takes a single I/O job.
+enum WriteState {
+    New(ChunkInfo),
+    Started(Box<dyn ChunkWriter>),
+}
+
+/// Releases a permit that blocked disk or network I/O may still reference.
+pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
+    drop(memory.lock().take());
+}
+
+/// Writes a chunk to a local volume as it arrives in `queue`, and records it for the next chunk
+/// report. Releases `memory` after the last write, before the sync.
+///
+/// # Errors
+/// The engine failed or the sender aborted. No file is left behind.
+pub async fn write_local(
+    node: &Arc<StorageNode>,
+    info: ChunkInfo,
+    queue: mpsc::Receiver<Batch>,
+    guard: &WriteGuard,
+    memory: Arc<MemoryPermit>,
+) -> Result<WriteOutcome, RpcError> {
+    // A job on a hung disk never drops its captures, so the mutex allows releasing the permit from
+    // outside.
+    let memory = Arc::new(Mutex::new(Some(memory)));
+    let entry = ChunkEntry {
+        id: info.id,
+        file_id: info.file_id,
+        length: info.length,
+    };
+    let mut incoming = WriteBatcher {
+        queue,
+        remaining: info.length as usize,
+    };
+    let mut state = WriteState::New(info);
+    let outcome = loop {
+        let batch = match incoming.next().await {
+            Ok(batch) => batch,
+            Err(error) => {
+                // Dropping a writer deletes its file, which is disk I/O.
+                node.pool.run(move || drop(state)).await?;
+                return Err(error);
+            }
+        };
+        let is_last = incoming.remaining == 0;
+        let weak_permit = memory.clone();
+        let volumes = node.volumes.clone();
+        let placement = guard.placement().clone();
+        let step = node.with_engine(move |_| {
+            let mut writer = match state {
+                WriteState::New(info) => volumes.begin_on(&placement, info)?,
+                WriteState::Started(writer) => writer,
+            };
+            writer.append(&batch)?;
+            // Free the data before the fsync, because other requests may be waiting for memory.
+            drop(batch);
+            if !is_last {
+                return Ok(ControlFlow::Continue(WriteState::Started(writer)));
+            }
+            release_memory(&weak_permit);
+            writer.finish().map(ControlFlow::Break)
+        });
+        match step.await.inspect_err(|_| release_memory(&memory))? {
+            ControlFlow::Continue(next) => state = next,
+            ControlFlow::Break(outcome) => break outcome,
+        }
+    };
+    if outcome == WriteOutcome::Created {
+        guard.mark_created();
+    }
+    node.counters
+        .bytes_written
+        .fetch_add(entry.length.into(), Ordering::Relaxed);
+    node.changes.record_added(entry);
+    Ok(outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::stream;
+
+    use super::*;
+
+    fn body_of(pieces: Vec<Vec<u8>>) -> ChunkStreamReader<PutChunkHeader> {
+        let (mut sender, body) = stream::body(2 * pieces.len() + 2);
+        tokio::spawn(async move {
+            for piece in pieces {
+                sender
+                    .send::<PutChunkHeader>(None, piece.into())
+                    .await
+                    .expect("open");
+            }
+            sender.end();
+        });
+        ChunkStreamReader::new(body)
+    }
+
+    async fn receive_all(pieces: Vec<Vec<u8>>, length: u32) -> Result<Vec<Batch>, RpcError> {
+        let mut reader = body_of(pieces);
+        let traffic = TrafficCounter::default();
+        let mut receiver =
+            ChunkReceiver::new(&mut reader, &traffic, length, Duration::from_secs(1));
+        let mut batches = vec![];
+        while let Some(batch) = receiver.next().await? {
+            batches.push(batch);
+        }
+        Ok(batches)
+    }
+
+    #[tokio::test]
+    async fn small_pieces_are_coalesced_and_large_ones_kept() {
+        let pieces: Vec<Vec<u8>> = (0..1000)
+            .map(|i| vec![i as u8; if i == 500 { 300 << 10 } else { 10 }])
+            .collect();
+        let all: Vec<u8> = pieces.concat();
+        let batches = receive_all(pieces, all.len() as u32).await.expect("whole");
+        assert!(
+            batches.iter().map(Vec::len).sum::<usize>() <= 4,
+            "{batches:?}"
+        );
+        assert!(batches.len() <= queue_length(all.len() as u32));
+        assert_eq!(batches.concat().concat(), all);
+    }
+
+    #[tokio::test]
+    async fn wrong_length_and_stall_are_rejected() {
+        assert_eq!(
+            receive_all(vec![vec![1; 10]], 9)
+                .await
+                .expect_err("long")
+                .code,
+            ErrorCode::InvalidArgument
+        );
+        assert_eq!(
+            receive_all(vec![vec![1; 10]], 11)
+                .await
+                .expect_err("short")
+                .code,
+            ErrorCode::InvalidArgument
+        );
+        let (_sender, body) = stream::body(1);
+        let mut reader = ChunkStreamReader::new(body);
+        let traffic = TrafficCounter::default();
+        let error = ChunkReceiver::new(&mut reader, &traffic, 1, Duration::from_millis(10))
+            .next()
+            .await
+            .expect_err("silent");
+        assert_eq!(error.code, ErrorCode::TimedOut);
+    }
+}

@@ -1,0 +1,405 @@
+//! `PutChunk`: receives an upload as its primary.
+//!
+//! 1. Receive: data streams to the local volume and to all other replicas as it arrives. If the
+//!    client disconnects or the data is corrupt, every consumer discards it.
+//! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
+//!    the quorum becomes unreachable or times out, the local replica is deleted and the response
+//!    lists every failed node.
+//! 3. Respond. Replicas that become durable later are reported with `CommitChunk`.
+//!
+//! The consumers (the local write and each replica) are separate tasks, so a client that
+//! disconnects after its last byte does not cancel them. Remote replicas of a failed upload are
+//! orphan chunks, which are deleted after the next full chunk report.
+
+use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_common::{
+    ErrorCode, NodeId,
+    failpoint::{self, Failpoint},
+};
+use dfs_proto::{
+    stall_timeout::TrafficCounter,
+    status::RpcError,
+    stream::{self, ChunkStreamReader},
+    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
+};
+use http::Response;
+use parking_lot::Mutex;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
+use tonic::{body::Body, transport::Channel};
+
+use super::validate;
+use crate::{
+    budget::MemoryPermit,
+    engine::ChunkInfo,
+    node::{StorageNode, StreamGuard},
+    service::{
+        inflight_writes::WriteGuard,
+        ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
+        replicate::{self, StallPolicy},
+    },
+};
+
+/// Maximum time that the response waits for replicas beyond the quorum; it waits no longer than the
+/// quorum took. A late replica costs an RPC and a Raft log entry, and the chunk appears
+/// under-replicated until then.
+const STRAGGLER_MAX: Duration = Duration::from_millis(20);
+
+pub(super) async fn put_chunk(
+    node: Arc<StorageNode>,
+    body: Body,
+    traffic: TrafficCounter,
+) -> Response<Body> {
+    match handle(&node, body, &traffic).await {
+        Ok(response) => stream::unary_response(&response),
+        Err(error) => {
+            tracing::debug!(%error, "upload failed");
+            stream::error_response(error)
+        }
+    }
+}
+
+async fn handle(
+    node: &Arc<StorageNode>,
+    body: Body,
+    traffic: &TrafficCounter,
+) -> Result<PutChunkResponse, RpcError> {
+    let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
+    let header = ingest::with_stall_timeout(traffic, node.limits.stall, reader.header()).await?;
+    let info = validate::put_header(node, &header)?;
+    let quorum = validate::forwards(node.member()?.node, &header)?;
+    let channels = header
+        .forward
+        .iter()
+        .map(|to| node.peers.get(&to.address))
+        .collect::<Result<Vec<_>, _>>()?;
+    let permit = node.budgets.uploads.acquire(info.length as usize).await?;
+    let limiter = SlowSenderLimiter::new(&node.budgets.uploads, permit.downgrade());
+    let resources = UploadPermit {
+        memory: Arc::new(permit),
+        _stream: Arc::new(node.stream_guard()),
+    };
+    let (upload, queues) = PrimaryUpload::start(node, info, quorum, header, channels, resources)?;
+    upload.run(&mut reader, traffic, queues, limiter).await
+}
+
+/// Resources that an upload holds until its last consumer finishes. The memory is released earlier,
+/// once all consumers have the data.
+#[derive(Clone)]
+struct UploadPermit {
+    memory: Arc<MemoryPermit>,
+    _stream: Arc<StreamGuard>,
+}
+
+/// Result of storing one replica.
+struct ReplicaOutcome {
+    node: NodeId,
+    result: Result<(), RpcError>,
+}
+
+struct PrimaryUpload {
+    node: Arc<StorageNode>,
+    info: ChunkInfo,
+    quorum: usize,
+    outcomes: mpsc::Receiver<ReplicaOutcome>,
+    pending: BTreeSet<NodeId>,
+    stored: Vec<NodeId>,
+    failed: Vec<(NodeId, RpcError)>,
+    /// Shared with the local write task. If the write is never acknowledged, the replica is deleted
+    /// when both drop the guard.
+    guard: Arc<WriteGuard>,
+}
+
+impl PrimaryUpload {
+    /// Spawns a consumer for every replica.
+    fn start(
+        node: &Arc<StorageNode>,
+        info: ChunkInfo,
+        quorum: usize,
+        header: PutChunkHeader,
+        channels: Vec<Channel>,
+        resources: UploadPermit,
+    ) -> Result<(Self, Vec<mpsc::Sender<Batch>>), RpcError> {
+        let own = node.member()?.node;
+        let guard = Arc::new(WriteGuard::begin(node, info.id)?);
+        let (outcome, outcomes) = mpsc::channel(1 + channels.len());
+        let mut queues = Vec::with_capacity(1 + channels.len());
+        let mut pending = BTreeSet::from([own]);
+        let mut queue = || {
+            let (tx, rx) = mpsc::channel(queue_length(info.length));
+            queues.push(tx);
+            rx
+        };
+        let local = queue();
+        node.tasks.spawn({
+            let node = node.clone();
+            let info = info.clone();
+            let outcome = outcome.clone();
+            let guard = guard.clone();
+            let UploadPermit {
+                memory,
+                _stream: stream,
+            } = resources.clone();
+            async move {
+                let result = ingest::write_local(&node, info, local, &guard, memory)
+                    .await
+                    .map(drop);
+                if result.is_ok() {
+                    failpoint::hit(Failpoint::PrimaryStored);
+                }
+                let _ = outcome.send(ReplicaOutcome { node: own, result }).await;
+                drop(stream);
+            }
+        });
+        for (to, channel) in header.forward.iter().zip(channels) {
+            pending.insert(NodeId(to.node_id));
+            let header = PutChunkHeader {
+                forward: vec![],
+                write_quorum: 1,
+                node_id: to.node_id,
+                ..header.clone()
+            };
+            let UploadPermit {
+                memory,
+                _stream: guard,
+            } = resources.clone();
+            let replica = forward(node.clone(), to.clone(), channel, header, queue(), memory);
+            let outcome = outcome.clone();
+            node.tasks.spawn(async move {
+                let _ = outcome.send(replica.await).await;
+                drop(guard);
+            });
+        }
+        let stored = vec![];
+        let failed = vec![];
+        let upload = Self {
+            node: node.clone(),
+            info,
+            quorum,
+            outcomes,
+            pending,
+            stored,
+            failed,
+            guard,
+        };
+        Ok((upload, queues))
+    }
+
+    /// Receives the data, waits for the quorum and builds the response.
+    async fn run(
+        mut self,
+        reader: &mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &TrafficCounter,
+        queues: Vec<mpsc::Sender<Batch>>,
+        limiter: SlowSenderLimiter<'_>,
+    ) -> Result<PutChunkResponse, RpcError> {
+        let since = Instant::now();
+        self.receive(reader, traffic, queues, limiter).await?;
+        self.collect(since).await;
+        if self.stored.len() < self.quorum {
+            return self.failure();
+        }
+        failpoint::hit(Failpoint::QuorumStored);
+        self.guard.mark_acknowledged();
+        Ok(self.respond())
+    }
+
+    /// Forwards the data until it is complete or the quorum is unreachable.
+    async fn receive(
+        &mut self,
+        reader: &mut ChunkStreamReader<PutChunkHeader>,
+        traffic: &TrafficCounter,
+        queues: Vec<mpsc::Sender<Batch>>,
+        limiter: SlowSenderLimiter<'_>,
+    ) -> Result<(), RpcError> {
+        let receiver = fan_out(
+            ChunkReceiver::new(reader, traffic, self.info.length, self.node.limits.stall),
+            queues,
+            limiter,
+        );
+        let mut receiver = std::pin::pin!(receiver);
+        loop {
+            tokio::select! {
+                biased;
+                Some(outcome) = self.outcomes.recv() => {
+                    self.record(outcome);
+                    if self.is_quorum_unreachable() {
+                        return Ok(());
+                    }
+                }
+                received = &mut receiver => return received,
+            }
+        }
+    }
+
+    /// Waits until the quorum is reached, unreachable or timed out.
+    async fn collect(&mut self, since: Instant) {
+        let deadline = Instant::now() + self.node.limits.response;
+        while self.stored.len() < self.quorum {
+            if self.is_quorum_unreachable() {
+                return;
+            }
+            match timeout_at(deadline, self.outcomes.recv()).await {
+                Ok(Some(outcome)) => self.record(outcome),
+                Ok(None) | Err(_) => {
+                    let late = || {
+                        RpcError::new(
+                            ErrorCode::TimedOut,
+                            "timed out waiting for the replica to become durable",
+                        )
+                    };
+                    self.failed.extend(
+                        std::mem::take(&mut self.pending)
+                            .into_iter()
+                            .map(|node| (node, late())),
+                    );
+                }
+            }
+        }
+        let straggler_deadline = Instant::now() + since.elapsed().min(STRAGGLER_MAX);
+        while !self.pending.is_empty()
+            && let Ok(Some(outcome)) = timeout_at(straggler_deadline, self.outcomes.recv()).await
+        {
+            self.record(outcome);
+        }
+    }
+
+    fn record(&mut self, outcome: ReplicaOutcome) {
+        self.pending.remove(&outcome.node);
+        match outcome.result {
+            Ok(()) => self.stored.push(outcome.node),
+            Err(error) => self.failed.push((outcome.node, error)),
+        }
+    }
+
+    fn is_quorum_unreachable(&self) -> bool {
+        self.stored.len() + self.pending.len() < self.quorum
+    }
+
+    /// Builds the response for a failed quorum. It lists the failed nodes, so that the client's
+    /// retry avoids them rather than the primary. Returns an error if all of them rejected the data
+    /// itself.
+    fn failure(self) -> Result<PutChunkResponse, RpcError> {
+        let mut message = format!(
+            "stored only {} of {} required replicas of chunk {}",
+            self.stored.len(),
+            self.quorum,
+            self.info.id
+        );
+        for (node, error) in &self.failed {
+            let _ = write!(message, "; node {node}: {error}");
+        }
+        let mut codes = self.failed.iter().map(|(_, error)| error.code);
+        let shared = codes
+            .next()
+            .filter(|code| codes.all(|other| other == *code));
+        if let Some(code @ (ErrorCode::Corrupt | ErrorCode::AlreadyExists)) = shared {
+            return Err(RpcError::new(code, message));
+        }
+        tracing::debug!(message, "upload failed");
+        Ok(self.response())
+    }
+
+    fn respond(self) -> PutChunkResponse {
+        let response = self.response();
+        if !self.pending.is_empty() {
+            let node = self.node.clone();
+            node.tasks.spawn(self.report_late());
+        }
+        response
+    }
+
+    fn response(&self) -> PutChunkResponse {
+        let failure = |(node, error): &(NodeId, RpcError)| ReplicaFailure {
+            node_id: node.0,
+            code: error.code as u32,
+            message: error.message.clone(),
+        };
+        PutChunkResponse {
+            stored: self.stored.iter().map(|node| node.0).collect(),
+            failed: self.failed.iter().map(failure).collect(),
+            pending: self.pending.iter().map(|node| node.0).collect(),
+        }
+    }
+
+    /// Reports replicas that become durable after the response.
+    async fn report_late(mut self) {
+        while let Some(ReplicaOutcome { node, result }) = self.outcomes.recv().await {
+            match result {
+                Ok(()) => {
+                    failpoint::hit(Failpoint::LateReplicaStored);
+                    self.node.outbox.report_replica(self.replica_ack(node));
+                }
+                Err(error) => {
+                    tracing::info!(chunk = %self.info.id, %node, %error, "a late replica failed; repair will replace it");
+                }
+            }
+        }
+    }
+}
+
+impl PrimaryUpload {
+    fn replica_ack(&self, node: NodeId) -> ReplicaAck {
+        ReplicaAck {
+            chunk_id: Bytes::copy_from_slice(self.info.id.as_bytes()),
+            length: self.info.length,
+            sha256: Bytes::copy_from_slice(&self.info.sha256),
+            replicas: vec![node.0],
+            file_id: Bytes::copy_from_slice(self.info.file_id.as_bytes()),
+        }
+    }
+}
+
+/// Sends each batch to every consumer's queue until the stream ends.
+async fn fan_out(
+    mut receiver: ChunkReceiver<'_>,
+    queues: Vec<mpsc::Sender<Batch>>,
+    mut limiter: SlowSenderLimiter<'_>,
+) -> Result<(), RpcError> {
+    while let Some(batch) = limiter.next(&mut receiver, &queues).await? {
+        // A queue can hold the whole chunk, so this fails only if the consumer has exited, and its
+        // result reports why.
+        for queue in &queues {
+            let _ = queue.try_send(batch.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Sends a replica to another node as its data arrives in `queue`. Releases the memory when that
+/// node has acknowledged all data.
+async fn forward(
+    node: Arc<StorageNode>,
+    to: ForwardTo,
+    channel: Channel,
+    header: PutChunkHeader,
+    queue: mpsc::Receiver<Batch>,
+    memory: Arc<MemoryPermit>,
+) -> ReplicaOutcome {
+    let policy = StallPolicy {
+        timeout: node.limits.stall,
+        contended: Some((&node.budgets.uploads, node.limits.stall_contended)),
+    };
+    let target = NodeId(to.node_id);
+    let length = header.length;
+    let memory = Mutex::new(Some(memory));
+    let arrived = |bytes| {
+        if bytes >= length {
+            ingest::release_memory(&memory);
+        }
+    };
+    let result = replicate::send(channel, header, queue, policy, arrived).await.map_err(|error| {
+        if error.code == ErrorCode::Indeterminate && node.changes.record_unreachable(target) {
+            tracing::info!(node = %target, address = %to.address, %error, "storage node is unreachable");
+        }
+        RpcError::new(error.code, format!("{}: {}", to.address, error.message))
+    });
+    ReplicaOutcome {
+        node: target,
+        result,
+    }
+}

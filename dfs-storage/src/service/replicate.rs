@@ -1,0 +1,228 @@
+//! Sends a chunk to another storage node, for uploads (as the data arrives) and for repairs.
+//!
+//! ```text
+//! sender                             receiver
+//!   header + data   ───────────────►
+//!   data            ───────────────►
+//!                   ◄───────────────  received = 1 MiB
+//!   ...                               ...
+//!                   ◄───────────────  received = length, done = true: durable
+//! ```
+//!
+//! The stall timeout runs only while the sender waits for the receiver: when the connection applies
+//! backpressure, and after all data was sent. Time spent waiting for the data source does not
+//! count.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use dfs_common::ErrorCode;
+use dfs_proto::{
+    status::RpcError,
+    stream::{self, BodySender, MessageReader},
+    v1::{PutChunkHeader, ReplicateChunkResponse},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+use tonic::{body::Body, transport::Channel};
+
+use crate::{
+    budget::MemoryBudget,
+    service::ingest::{Batch, batch_bytes},
+};
+
+/// gRPC path of the call.
+pub const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
+/// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
+/// rest.
+const FRAMES: usize = 8;
+/// How often to check for a stall.
+const TICK: Duration = Duration::from_millis(100);
+/// Maximum total time spent waiting for a receiver, even if it makes steady progress.
+const TOTAL_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Stall timeouts for the receiver of a replica.
+pub struct StallPolicy<'a> {
+    /// Maximum time without progress.
+    pub timeout: Duration,
+    /// A shorter timeout that applies while this budget is contended and the receiver does not have
+    /// all data yet. A receiver that has all data holds no memory here, and its sync may be slow.
+    pub contended: Option<(&'a MemoryBudget, Duration)>,
+}
+
+impl StallPolicy<'_> {
+    fn current_timeout(&self, progress: &Progress) -> Duration {
+        match self.contended {
+            Some((budget, limit))
+                if budget.is_contended() && !progress.has_all.load(Ordering::Relaxed) =>
+            {
+                limit
+            }
+            _ => self.timeout,
+        }
+    }
+}
+
+struct Progress {
+    /// Whether the sender is waiting for the receiver, to accept data or to report the result,
+    /// rather than for the data source.
+    awaiting_receiver: AtomicBool,
+    /// Whether the receiver has acknowledged all data.
+    has_all: AtomicBool,
+    /// Time of the last progress or change of `awaiting_receiver`.
+    since: Mutex<Instant>,
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self {
+            awaiting_receiver: AtomicBool::new(false),
+            has_all: AtomicBool::new(false),
+            since: Mutex::new(Instant::now()),
+        }
+    }
+
+    fn set_awaiting_receiver(&self, awaiting: bool) {
+        self.touch();
+        self.awaiting_receiver.store(awaiting, Ordering::Relaxed);
+    }
+
+    fn awaiting_receiver(&self) -> bool {
+        self.awaiting_receiver.load(Ordering::Relaxed)
+    }
+
+    fn touch(&self) {
+        *self.since.lock() = Instant::now();
+    }
+
+    fn idle_time(&self) -> Duration {
+        self.since.lock().elapsed()
+    }
+}
+
+/// Sends the chunk described by `header`, whose data arrives in `queue`, and returns when the
+/// receiver has stored it durably.
+///
+/// `on_progress` is called with the total bytes received each time the receiver reports them. Small
+/// chunks produce no progress reports.
+///
+/// # Errors
+/// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
+/// [`ErrorCode::TimedOut`] if the receiver stalled; [`ErrorCode::Unavailable`] if `queue` closed
+/// early.
+pub async fn send(
+    mut channel: Channel,
+    header: PutChunkHeader,
+    queue: mpsc::Receiver<Batch>,
+    policy: StallPolicy<'_>,
+    on_progress: impl Fn(u32),
+) -> Result<(), RpcError> {
+    let progress = Progress::new();
+    let length = header.length;
+    let (sender, body) = stream::body(FRAMES);
+    let exchange = async {
+        let receive = async {
+            let responses = stream::call(&mut channel, stream::request(PATH, body)).await?;
+            receive(responses, length, &progress, on_progress).await
+        };
+        tokio::pin!(receive);
+        tokio::select! {
+            biased;
+            // A result before all data was sent is a rejection.
+            outcome = &mut receive => return outcome,
+            sent = send_data(sender, header, queue, &progress) => match sent {
+                Ok(()) => {}
+                Err(SendError::Aborted) => return Err(RpcError::new(ErrorCode::Unavailable, "the sender aborted")),
+                // The response explains why the receiver closed the stream.
+                Err(SendError::Closed) => {}
+            },
+        }
+        receive.await
+    };
+    tokio::select! {
+        outcome = exchange => outcome,
+        stalled = watch_for_stall(&progress, &policy) => Err(stalled),
+    }
+}
+
+enum SendError {
+    Aborted,
+    Closed,
+}
+
+async fn send_data(
+    mut sender: BodySender,
+    header: PutChunkHeader,
+    mut queue: mpsc::Receiver<Batch>,
+    progress: &Progress,
+) -> Result<(), SendError> {
+    let length = u64::from(header.length);
+    let mut header = Some(header);
+    let mut sent = 0;
+    while sent < length {
+        let batch = queue.recv().await.ok_or(SendError::Aborted)?;
+        sent += batch_bytes(&batch) as u64;
+        for piece in batch {
+            progress.set_awaiting_receiver(true);
+            sender
+                .send::<PutChunkHeader>(header.take().as_ref(), piece)
+                .await
+                .map_err(|_| SendError::Closed)?;
+        }
+        progress.set_awaiting_receiver(false);
+    }
+    sender.end();
+    progress.set_awaiting_receiver(true);
+    Ok(())
+}
+
+async fn receive(
+    responses: Body,
+    length: u32,
+    progress: &Progress,
+    on_progress: impl Fn(u32),
+) -> Result<(), RpcError> {
+    let mut responses = MessageReader::new(responses);
+    while let Some(response) =
+        stream::read_message::<ReplicateChunkResponse>(&mut responses).await?
+    {
+        progress.touch();
+        if response.done {
+            return Ok(());
+        }
+        progress
+            .has_all
+            .fetch_or(response.received >= length, Ordering::Relaxed);
+        on_progress(response.received);
+    }
+    Err(RpcError::new(
+        ErrorCode::Indeterminate,
+        "the receiver closed the stream without a result",
+    ))
+}
+
+async fn watch_for_stall(progress: &Progress, policy: &StallPolicy<'_>) -> RpcError {
+    let mut waited = Duration::ZERO;
+    loop {
+        sleep(TICK).await;
+        if !progress.awaiting_receiver() {
+            continue;
+        }
+        waited += TICK;
+        let limit = policy.current_timeout(progress);
+        if progress.idle_time() >= limit {
+            return RpcError::new(ErrorCode::TimedOut, format!("no progress for {limit:?}"));
+        }
+        if waited >= TOTAL_WAIT_MAX {
+            return RpcError::new(
+                ErrorCode::TimedOut,
+                format!("the receiver was too slow: waited {TOTAL_WAIT_MAX:?} in total"),
+            );
+        }
+    }
+}

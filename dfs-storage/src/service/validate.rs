@@ -1,0 +1,120 @@
+//! Request validation.
+
+use std::collections::BTreeSet;
+
+use dfs_common::{ChunkId, ErrorCode, NodeId, checksum, layout::CHUNK_SIZE_MAX};
+use dfs_proto::{convert, status::RpcError, v1::PutChunkHeader};
+
+use crate::{engine::ChunkInfo, node::StorageNode};
+
+/// Maximum number of forwarding targets per upload.
+const FORWARD_MAX: usize = 15;
+
+fn rejected(code: ErrorCode, message: impl Into<String>) -> RpcError {
+    RpcError::new(code, message)
+}
+
+/// Checks that the request is addressed to this cluster and node.
+pub(super) fn destination(
+    node: &StorageNode,
+    cluster_id: &[u8],
+    node_id: u32,
+) -> Result<(), RpcError> {
+    let ours = node.member()?;
+    if cluster_id != ours.cluster.as_bytes() {
+        return Err(rejected(
+            ErrorCode::WrongCluster,
+            format!("{} belongs to cluster {}", node.name, ours.cluster),
+        ));
+    }
+    if node_id != ours.node.0 {
+        return Err(rejected(
+            ErrorCode::WrongNode,
+            format!(
+                "this is node {} ({}), but the request is for node {node_id}",
+                ours.node, node.name
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Parses a chunk id. Rejects the zero id, which denotes a hole.
+pub(super) fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
+    let id = convert::chunk_id(bytes)?;
+    if id.is_zero() {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            "the zero chunk id denotes a hole and is never stored",
+        ));
+    }
+    Ok(id)
+}
+
+/// Validates the header of an incoming chunk.
+pub(super) fn put_header(
+    node: &StorageNode,
+    header: &PutChunkHeader,
+) -> Result<ChunkInfo, RpcError> {
+    destination(node, &header.cluster_id, header.node_id)?;
+    if header.length == 0 || header.length > CHUNK_SIZE_MAX {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            format!(
+                "the chunk length must be 1 to {CHUNK_SIZE_MAX} bytes, not {}",
+                header.length
+            ),
+        ));
+    }
+    let blocks = checksum::block_count(header.length.into());
+    if header.block_crc32c.len() != blocks {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            format!(
+                "received {} block checksums for {blocks} blocks",
+                header.block_crc32c.len()
+            ),
+        ));
+    }
+    Ok(ChunkInfo {
+        id: chunk_id(&header.chunk_id)?,
+        file_id: convert::file_id(&header.file_id)?,
+        length: header.length,
+        sha256: convert::sha256(&header.sha256)?,
+        block_crcs: header.block_crc32c.clone(),
+    })
+}
+
+/// Validates the forwarding targets of an upload and returns its write quorum.
+pub(super) fn forwards(this: NodeId, header: &PutChunkHeader) -> Result<usize, RpcError> {
+    let mut nodes = BTreeSet::from([this.0]);
+    if header.forward.len() > FORWARD_MAX {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            format!("more than {FORWARD_MAX} forwarding targets"),
+        ));
+    }
+    if let Some(twice) = header.forward.iter().find(|to| !nodes.insert(to.node_id)) {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            format!("node {} is listed twice", twice.node_id),
+        ));
+    }
+    let quorum = header.write_quorum as usize;
+    if quorum == 0 {
+        return Err(rejected(
+            ErrorCode::InvalidArgument,
+            "the write quorum must not be 0",
+        ));
+    }
+    if quorum > nodes.len() {
+        return Err(rejected(
+            ErrorCode::NotEnoughNodes,
+            format!(
+                "a write quorum of {quorum} cannot be reached with {} nodes",
+                nodes.len()
+            ),
+        ));
+    }
+    Ok(quorum)
+}

@@ -1,0 +1,10 @@
+//! Background tasks: commands from heartbeat responses, and local maintenance.
+//!
+//! All queues are bounded. The leader repeats commands that were dropped.
+
+pub mod delete;
+pub mod quarantine;
+pub mod repair;
+pub mod scrub;
+pub mod verify;
+pub mod volume_monitor;

@@ -1,0 +1,186 @@
+//! Executes the leader's delete commands and confirms them in the next heartbeat.
+//!
+//! The leader repeats unconfirmed commands, so the queue is deduplicated. A failed deletion is not
+//! retried for `RETRY_DELAY`: its inode may be bad, and the same error on every heartbeat would
+//! look like a failing disk. A command expires after `COMMAND_TTL` or on a leader change, because
+//! the cluster may rely on the replica again by then.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use dfs_common::{
+    ChunkId,
+    failpoint::{self, Failpoint},
+};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{sync::mpsc, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::{engine::ChunkEngine, node::StorageNode};
+
+/// Maximum queue length.
+const QUEUE: usize = 65_536;
+/// Chunks deleted per I/O job, so that deletions share the I/O pool with other work.
+const BATCH: usize = 64;
+
+/// How long a command is valid. The leader counts a replica again no earlier than one minute after
+/// the command.
+const COMMAND_TTL: Duration = Duration::from_secs(30);
+
+/// Delay before a failed deletion is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Epoch and term of the leader that sent a command.
+type Term = (u64, u64);
+
+#[derive(Clone, Copy, Debug)]
+struct DeleteCommand {
+    id: ChunkId,
+    term: Term,
+    at: Instant,
+}
+
+/// The queue of chunks to delete.
+#[derive(Clone, Debug)]
+pub struct DeleteQueue {
+    queue: mpsc::Sender<DeleteCommand>,
+    queued: Arc<Mutex<QueueState>>,
+}
+
+#[derive(Debug, Default)]
+struct QueueState {
+    ids: HashSet<ChunkId>,
+    /// Failed deletions and the times at which they may be retried.
+    retry_after: HashMap<ChunkId, Instant>,
+    /// Term of the latest leader that sent a command.
+    term: Term,
+}
+
+impl QueueState {
+    fn is_valid(&self, command: &DeleteCommand, now: Instant) -> bool {
+        command.term == self.term && now.saturating_duration_since(command.at) < COMMAND_TTL
+    }
+}
+
+impl DeleteQueue {
+    /// Spawns the deletion task, which runs until the node stops.
+    #[must_use]
+    pub fn start(node: &Arc<StorageNode>) -> Self {
+        let (queue, waiting) = mpsc::channel(QUEUE);
+        let deletes = Self {
+            queue,
+            queued: Arc::default(),
+        };
+        node.spawn_until_stop(deletes.clone().run(waiting, node.clone()));
+        deletes
+    }
+
+    fn queued(&self) -> MutexGuard<'_, QueueState> {
+        self.queued.lock()
+    }
+
+    /// Queues delete commands from the leader of `term`.
+    pub fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
+        let mut queued = self.queued();
+        let at = Instant::now();
+        queued.term = term;
+        queued.retry_after.retain(|_, until| *until > at);
+        for id in ids {
+            if queued.retry_after.contains_key(&id) {
+                continue;
+            }
+            if queued.ids.insert(id) && self.queue.try_send(DeleteCommand { id, term, at }).is_err()
+            {
+                queued.ids.remove(&id);
+                return;
+            }
+        }
+    }
+
+    async fn run(self, mut waiting: mpsc::Receiver<DeleteCommand>, node: Arc<StorageNode>) {
+        let mut commands = Vec::with_capacity(BATCH);
+        while waiting.recv_many(&mut commands, BATCH).await > 0 {
+            let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
+            let deletes = self.clone();
+            let pending = std::mem::take(&mut commands);
+            let is_valid =
+                move |command: &DeleteCommand| deletes.queued().is_valid(command, Instant::now());
+            let stop = node.stop.clone();
+            match node
+                .with_engine(move |engine| Ok(delete_all(engine, &pending, is_valid, &stop)))
+                .await
+            {
+                Ok((done, failed)) => {
+                    failpoint::hit(Failpoint::ChunksDeleted);
+                    node.changes.record_deleted(&done);
+                    let until = Instant::now() + RETRY_DELAY;
+                    self.queued()
+                        .retry_after
+                        .extend(failed.into_iter().map(|id| (id, until)));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot delete chunks; the leader will repeat the command")
+                }
+            }
+            let mut queued = self.queued();
+            for id in &batch {
+                queued.ids.remove(id);
+            }
+        }
+    }
+}
+
+/// Returns the deleted chunks and the chunks that failed.
+fn delete_all(
+    engine: &dyn ChunkEngine,
+    commands: &[DeleteCommand],
+    is_valid: impl Fn(&DeleteCommand) -> bool,
+    stop: &CancellationToken,
+) -> (Vec<ChunkId>, Vec<ChunkId>) {
+    let mut done = Vec::with_capacity(commands.len());
+    let mut failed = Vec::new();
+    // Check each command just before executing it, because a deletion can be slow.
+    for DeleteCommand { id, .. } in commands.iter().filter(|command| is_valid(command)).copied() {
+        match engine.delete(id) {
+            Ok(_) => done.push(id),
+            // Shutdown takes the volumes offline. The leader repeats the command after the restart.
+            Err(error) if stop.is_cancelled() => {
+                tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");
+            }
+            Err(error) => {
+                tracing::warn!(chunk = %id, %error, "cannot delete a chunk; retrying in {RETRY_DELAY:?}");
+                failed.push(id);
+            }
+        }
+    }
+    (done, failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_expires_with_time_and_leader_change() {
+        let at = Instant::now();
+        let command = DeleteCommand {
+            id: ChunkId([1; 32]),
+            term: (0, 7),
+            at,
+        };
+        let mut queued = QueueState {
+            term: (0, 7),
+            ..QueueState::default()
+        };
+        assert!(queued.is_valid(&command, at + Duration::from_secs(29)));
+        assert!(!queued.is_valid(&command, at + COMMAND_TTL));
+        queued.term = (0, 8);
+        assert!(
+            !queued.is_valid(&command, at),
+            "the next leader may rely on the replica"
+        );
+    }
+}

@@ -1,0 +1,327 @@
+//! Quarantine maintenance: restores replicas that have become readable, and enforces the retention
+//! and size limits.
+//!
+//! A replica that is unreadable for half a minute is quarantined even if it is the last one. The
+//! cause may be transient (a cable, a controller reset), so quarantined replicas are verified again
+//! as long as no live node has the chunk.
+//!
+//! A corrupt replica may be the best data left: three replicas that are corrupt in different places
+//! can be merged by hand. A quarantined replica is therefore deleted only if the chunk is
+//! unreferenced or another node has just verified an intact replica. Otherwise it is kept
+//! regardless of the limits.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use dfs_common::{
+    ChunkId,
+    failpoint::{self, Failpoint},
+    node::NodeState,
+};
+use dfs_proto::{
+    convert::{self, NodeAddress, id_bytes},
+    status::{RpcError, with_timeout},
+    v1::{self, storage_service_client::StorageServiceClient},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    engine::{ChunkEntry, EngineError, file_per_chunk::FileEngine, quarantine::QuarantinedFile},
+    meta_client::MetaClient,
+    node::StorageNode,
+    volume::Volume,
+};
+
+/// Interval between maintenance rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of replicas purged per round. Each requires a full read of another replica.
+const ROUND_MAX: usize = 128;
+/// Maximum number of chunks per location request.
+const LOCATE_MAX: usize = 4096;
+/// Time budget per round for failed re-reads. A bad sector can block its disk for seconds.
+const FAILED_READ_BUDGET: Duration = Duration::from_secs(10);
+/// After a slow failed read, the retry delay is this multiple of its duration.
+const BACKOFF_FACTOR: u32 = 20;
+/// Maximum expected time to read a replica from a healthy disk.
+const READ_USUAL: Duration = Duration::from_secs(1);
+/// Timeout of requests to the leader and to other storage nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Retention limits of the quarantine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuarantineLimits {
+    /// How long replicas are retained.
+    pub retention: Duration,
+    /// Maximum bytes per volume.
+    pub bytes: u64,
+}
+
+/// Spawns the maintenance task, which runs until the node stops.
+pub fn start(node: &Arc<StorageNode>, meta: &Arc<MetaClient>, limits: QuarantineLimits) {
+    node.spawn_until_stop(run(node.clone(), meta.clone(), limits));
+}
+
+async fn run(node: Arc<StorageNode>, meta: Arc<MetaClient>, limits: QuarantineLimits) {
+    // Replicas that had to be retained when last checked. Later rounds skip them, so that they
+    // cannot starve the others.
+    let mut retained = HashSet::new();
+    let mut tried = HashMap::new();
+    loop {
+        for volume in node
+            .volumes
+            .iter()
+            .filter(|volume| volume.offline_reason().is_none())
+        {
+            if let Err(error) = restore(&node, &meta, volume, &mut tried).await {
+                tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
+            }
+            if let Err(error) = purge(&node, &meta, volume, limits, &mut retained).await {
+                tracing::info!(disk = %volume.path().display(), %error, "cannot purge the quarantine");
+            }
+        }
+        tokio::select! {
+            () = sleep(ROUND_INTERVAL) => {}
+            () = node.quarantined.notified() => {}
+        }
+    }
+}
+
+/// Lists the quarantined replicas of a volume, oldest first.
+async fn list(node: &StorageNode, volume: &Arc<Volume>) -> Result<Vec<QuarantinedFile>, RpcError> {
+    with_engine(node, volume, FileEngine::quarantined).await
+}
+
+async fn with_engine<T: Send + 'static>(
+    node: &StorageNode,
+    volume: &Arc<Volume>,
+    run: impl FnOnce(&FileEngine) -> Result<T, EngineError> + Send + 'static,
+) -> Result<T, RpcError> {
+    let volume = volume.clone();
+    let done = node.pool.run(move || volume.with_engine(run)).await?;
+    done.map_err(|error| RpcError::new(error.code(), error.to_string()))
+}
+
+/// Verifies the quarantined replicas of chunks that no live node has, and restores the intact ones.
+/// If the node crashes before reporting one, the next full chunk report includes it. `tried` holds
+/// the time and duration of each last failed read.
+async fn restore(
+    node: &StorageNode,
+    meta: &MetaClient,
+    volume: &Arc<Volume>,
+    tried: &mut HashMap<ChunkId, (Instant, Duration)>,
+) -> Result<(), RpcError> {
+    let mut candidates = Vec::new();
+    for kept in list(node, volume).await?.chunks(LOCATE_MAX) {
+        let located = locate(meta, kept.iter().map(|replica| replica.id)).await?;
+        let lost = located
+            .chunks
+            .iter()
+            .filter(|chunk| located.live_replicas(chunk).next().is_none());
+        let lost = lost
+            .map(|chunk| convert::chunk_id(&chunk.chunk_id))
+            .collect::<Result<HashSet<_>, _>>()?;
+        candidates.extend(
+            kept.iter()
+                .filter(|replica| lost.contains(&replica.id))
+                .cloned(),
+        );
+    }
+    let may_try = |(at, took): &(Instant, Duration)| {
+        *took < READ_USUAL || at.elapsed() >= *took * BACKOFF_FACTOR
+    };
+    candidates.retain(|replica| tried.get(&replica.id).is_none_or(may_try));
+    candidates.sort_by_key(|replica| tried.get(&replica.id).copied());
+    let mut wasted = Duration::ZERO;
+    for replica in candidates {
+        if wasted >= FAILED_READ_BUDGET {
+            break;
+        }
+        let id = replica.id;
+        let started = Instant::now();
+        let Some(info) = with_engine(node, volume, move |engine| engine.restore(&replica)).await?
+        else {
+            let took = started.elapsed();
+            tried.insert(id, (Instant::now(), took));
+            wasted += took;
+            continue;
+        };
+        failpoint::hit(Failpoint::ReplicaReinstated);
+        tracing::warn!(chunk = %id, "restored an intact replica from quarantine");
+        tried.remove(&id);
+        node.changes.record_added(ChunkEntry {
+            id,
+            file_id: info.file_id,
+            length: info.length,
+        });
+        node.changes.wake();
+    }
+    Ok(())
+}
+
+async fn purge(
+    node: &Arc<StorageNode>,
+    meta: &MetaClient,
+    volume: &Arc<Volume>,
+    limits: QuarantineLimits,
+    retained: &mut HashSet<ChunkId>,
+) -> Result<(), RpcError> {
+    let excess = next_round(
+        over_limit(list(node, volume).await?, limits, SystemTime::now()),
+        retained,
+    );
+    if excess.is_empty() {
+        return Ok(());
+    }
+    let needed = needed(
+        node,
+        meta,
+        excess.iter().map(|replica| replica.id).collect(),
+    )
+    .await?;
+    retained.extend(&needed);
+    let holder = volume.clone();
+    node.pool
+        .run(move || {
+            for replica in excess.iter().filter(|replica| !needed.contains(&replica.id)) {
+                match holder.with_engine(|engine| engine.remove_quarantined(replica)) {
+                    Ok(()) => {
+                        tracing::info!(chunk = %replica.id, "deleted a quarantined replica")
+                    }
+                    Err(error) => {
+                        tracing::warn!(chunk = %replica.id, %error, "cannot delete a quarantined replica")
+                    }
+                }
+            }
+        })
+        .await
+}
+
+/// Selects the oldest replicas of `excess` that are not in `retained`. Starts over once all of them
+/// are.
+fn next_round(
+    mut excess: Vec<QuarantinedFile>,
+    retained: &mut HashSet<ChunkId>,
+) -> Vec<QuarantinedFile> {
+    if excess.iter().all(|replica| retained.contains(&replica.id)) {
+        retained.retain(|id| excess.iter().all(|replica| replica.id != *id));
+    }
+    excess.retain(|replica| !retained.contains(&replica.id));
+    excess.truncate(ROUND_MAX);
+    excess
+}
+
+/// Returns the expired replicas and the oldest ones above the size limit. `kept` must be sorted
+/// oldest first.
+fn over_limit(
+    kept: Vec<QuarantinedFile>,
+    limits: QuarantineLimits,
+    now: SystemTime,
+) -> Vec<QuarantinedFile> {
+    let mut bytes: u64 = kept.iter().map(|replica| replica.bytes).sum();
+    let mut excess = Vec::new();
+    for replica in kept {
+        let is_old = now
+            .duration_since(replica.at)
+            .is_ok_and(|age| age >= limits.retention);
+        if is_old || bytes > limits.bytes {
+            bytes -= replica.bytes;
+            excess.push(replica);
+        }
+    }
+    excess
+}
+
+/// Replica locations of some chunks. Unreferenced chunks are omitted.
+struct ChunkLocations {
+    chunks: Vec<v1::ChunkRef>,
+    /// The live nodes, by id.
+    live: HashMap<u32, NodeAddress>,
+}
+
+impl ChunkLocations {
+    fn live_replicas(&self, chunk: &v1::ChunkRef) -> impl Iterator<Item = &NodeAddress> {
+        chunk.replicas.iter().filter_map(|id| self.live.get(id))
+    }
+}
+
+/// Requests the replica locations of chunks from the leader.
+async fn locate(
+    meta: &MetaClient,
+    ids: impl Iterator<Item = ChunkId>,
+) -> Result<ChunkLocations, RpcError> {
+    let request = v1::GetChunkLocationsRequest {
+        chunk_ids: ids.map(|id| id_bytes(id.as_bytes())).collect(),
+    };
+    let response = meta
+        .call(REQUEST_TIMEOUT, |mut client| {
+            let request = request.clone();
+            async move { client.get_chunk_locations(request).await }
+        })
+        .await?;
+    let nodes = response
+        .nodes
+        .into_iter()
+        .map(NodeAddress::try_from)
+        .collect::<Result<Vec<_>, _>>()?;
+    let is_live = |node: &NodeAddress| matches!(node.state, NodeState::Alive | NodeState::Draining);
+    Ok(ChunkLocations {
+        chunks: response.chunks,
+        live: nodes
+            .into_iter()
+            .filter(is_live)
+            .map(|node| (node.id.0, node))
+            .collect(),
+    })
+}
+
+/// Returns the referenced chunks that have no intact replica. The leader's replica list is not
+/// proof, because those replicas may have undetected corruption, so each is verified until an
+/// intact one is found.
+async fn needed(
+    node: &StorageNode,
+    meta: &MetaClient,
+    ids: Vec<ChunkId>,
+) -> Result<HashSet<ChunkId>, RpcError> {
+    let cluster = node.member()?.cluster;
+    let located = locate(meta, ids.into_iter()).await?;
+    let mut needed = HashSet::new();
+    for chunk in &located.chunks {
+        let mut good = false;
+        for holder in located.live_replicas(chunk) {
+            let chunk_id = chunk.chunk_id.clone();
+            let cluster_id = id_bytes(cluster.as_bytes());
+            let request = v1::VerifyChunkRequest {
+                chunk_id,
+                cluster_id,
+                node_id: holder.id.0,
+            };
+            good = is_intact(node, &holder.address, request, &chunk.sha256).await;
+            if good {
+                break;
+            }
+        }
+        if !good {
+            needed.insert(convert::chunk_id(&chunk.chunk_id)?);
+        }
+    }
+    Ok(needed)
+}
+
+/// Requests a full verification from a node and returns whether its replica is intact.
+async fn is_intact(
+    node: &StorageNode,
+    address: &str,
+    request: v1::VerifyChunkRequest,
+    sha256: &[u8],
+) -> bool {
+    let Ok(channel) = node.peers.get(address) else {
+        return false;
+    };
+    let mut client = StorageServiceClient::new(channel);
+    with_timeout(REQUEST_TIMEOUT, client.verify_chunk(request))
+        .await
+        .is_ok_and(|replica| replica.sha256 == *sha256)
+}

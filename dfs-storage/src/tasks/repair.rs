@@ -1,0 +1,581 @@
+//! Executes repair jobs: sends local replicas to other nodes on the leader's command.
+//!
+//! A job is dropped when its lease expires, because the leader then reassigns it. Concurrency is
+//! limited to protect client I/O. Urgent jobs (chunks with one replica left) have their own
+//! capacity and never wait behind normal jobs.
+//!
+//! The leader sets the number of streams in every heartbeat response and assigns more jobs than can
+//! run at once, so that no stream is idle until the next heartbeat. A stream also moves on while a
+//! slow target syncs. Small chunks share a stream, because their time is dominated by syncs rather
+//! than transfer.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    convert::Infallible,
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::{
+    ChunkId, ErrorCode, NodeId,
+    failpoint::{self, Failpoint},
+};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    stream::MESSAGE_BYTES,
+    v1::{PutChunkHeader, RepairJob, RepairOutcome},
+};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{Instant, sleep, timeout_at},
+};
+
+use crate::{
+    buffers::BufferGuard,
+    engine::{ChunkInfo, EngineError, StoredChunk},
+    node::StorageNode,
+    service::replicate::{self, StallPolicy},
+};
+
+/// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
+/// ones.
+const JOBS_MAX: usize = 2048;
+/// Capacity of a stream, in parts. A 4 MiB chunk takes all of them; a chunk of up to 256 KiB takes
+/// one.
+const STREAM_PARTS: u32 = 16;
+/// Bytes per part.
+const PART_BYTES: u32 = 256 << 10;
+/// Running jobs per stream: one is sending, and the others wait for target syncs that take longer
+/// than [`SYNC_USUAL`].
+const JOBS_PER_STREAM: u32 = 3;
+/// How long a target may sync before the stream starts the next job. Without overlap, repair to
+/// slow disks would be limited by sync latency. On fast disks, overlap gains nothing and makes
+/// results burstier.
+const SYNC_USUAL: Duration = Duration::from_millis(30);
+/// Number of pieces of read-ahead.
+const READ_AHEAD: usize = 2;
+/// Number of streams per priority until the leader sets it.
+const STREAMS_DEFAULT: u32 = 4;
+
+/// Schedules and executes repair jobs.
+#[derive(Clone, Debug)]
+pub struct RepairRunner {
+    node: Arc<StorageNode>,
+    /// Local upper bound on the number of streams.
+    streams_max: u32,
+    queue: Arc<Mutex<JobQueue>>,
+}
+
+/// Running and queued jobs. The arrays are indexed by priority: 0 is normal, 1 is urgent.
+#[derive(Debug, Default)]
+struct JobQueue {
+    known: HashSet<u64>,
+    waiting: [VecDeque<RepairTask>; 2],
+    /// Stream parts used by jobs that are sending.
+    sending: [u32; 2],
+    /// Stream parts used by jobs that are waiting for their target to sync.
+    syncing: [u32; 2],
+    streams: u32,
+}
+
+impl JobQueue {
+    /// Adds a job unless it is a duplicate or the queue is full. Promotes a queued job that has
+    /// become urgent.
+    fn push(&mut self, job: RepairTask) {
+        if self.known.contains(&job.id) {
+            let waits = self.waiting[0]
+                .iter()
+                .position(|other| other.id == job.id)
+                .filter(|_| job.urgent);
+            if waits.and_then(|at| self.waiting[0].remove(at)).is_some() {
+                self.waiting[1].push_back(job);
+            }
+        } else if self.known.len() < JOBS_MAX {
+            self.known.insert(job.id);
+            self.waiting[usize::from(job.urgent)].push_back(job);
+        }
+    }
+
+    /// Removes and returns the queued jobs for `target`.
+    fn cancel_target(&mut self, target: NodeId) -> Vec<RepairTask> {
+        let mut cancelled = Vec::new();
+        for waiting in &mut self.waiting {
+            let (gone, others): (Vec<_>, Vec<_>) =
+                waiting.drain(..).partition(|job| job.target == target);
+            waiting.extend(others);
+            cancelled.extend(gone);
+        }
+        for job in &cancelled {
+            self.known.remove(&job.id);
+        }
+        cancelled
+    }
+
+    /// Returns the next job that may start. A job that exceeds the total capacity runs alone.
+    fn next(&mut self) -> Option<RepairTask> {
+        let capacity = self.streams.max(1) * STREAM_PARTS;
+        let fits = |used: u32, job: &RepairTask, capacity: u32| {
+            used == 0 || used + job.parts() <= capacity
+        };
+        let kind = [1, 0].into_iter().find(|kind| {
+            let sending = self.sending[*kind];
+            let syncing = self.syncing[*kind];
+            let job = self.waiting[*kind].front();
+            job.is_some_and(|job| {
+                fits(sending, job, capacity)
+                    && fits(sending + syncing, job, capacity * JOBS_PER_STREAM)
+            })
+        })?;
+        let job = self.waiting[kind].pop_front()?;
+        self.sending[kind] += job.parts();
+        Some(job)
+    }
+
+    /// Frees the stream of a job whose target has all data but is slow to sync.
+    fn overlap(&mut self, job: &RepairTask) {
+        let kind = usize::from(job.urgent);
+        self.sending[kind] -= job.parts();
+        self.syncing[kind] += job.parts();
+    }
+
+    fn done(&mut self, job: &RepairTask, is_syncing: bool) {
+        let jobs = if is_syncing {
+            &mut self.syncing
+        } else {
+            &mut self.sending
+        };
+        jobs[usize::from(job.urgent)] -= job.parts();
+        self.known.remove(&job.id);
+    }
+}
+
+/// A validated repair job.
+#[derive(Debug)]
+struct RepairTask {
+    id: u64,
+    chunk: ChunkId,
+    length: u32,
+    sha256: [u8; 32],
+    target: NodeId,
+    address: String,
+    urgent: bool,
+    /// Lease expiry.
+    lease_end: Instant,
+}
+
+impl RepairTask {
+    fn parse(wire: &RepairJob) -> Result<Self, RpcError> {
+        Ok(Self {
+            id: wire.job_id,
+            chunk: convert::chunk_id(&wire.chunk_id)?,
+            length: wire.length,
+            sha256: convert::sha256(&wire.sha256)?,
+            target: NodeId(wire.target),
+            address: wire.target_address.clone(),
+            urgent: wire.urgent,
+            lease_end: Instant::now() + Duration::from_millis(wire.lease_ms),
+        })
+    }
+
+    fn parts(&self) -> u32 {
+        (self.length / PART_BYTES).clamp(1, STREAM_PARTS)
+    }
+}
+
+/// A running job. Dropping it frees its capacity and starts the next job.
+struct RunningRepair {
+    repairs: RepairRunner,
+    job: RepairTask,
+    is_syncing: AtomicBool,
+    /// Bytes that the target has received.
+    arrived: AtomicU32,
+}
+
+impl RunningRepair {
+    /// Records how many bytes the target has received.
+    fn arrived(&self, bytes: u32) {
+        let before = self.arrived.swap(bytes, Ordering::Relaxed);
+        let total = &self.repairs.node.counters.arrived_bytes;
+        total.fetch_add(
+            u64::from(bytes).wrapping_sub(before.into()),
+            Ordering::Relaxed,
+        );
+    }
+
+    /// Lets the next job send while the target of this one syncs.
+    fn overlap(&self) {
+        self.is_syncing.store(true, Ordering::Relaxed);
+        self.repairs.queue().overlap(&self.job);
+        self.repairs.start_more();
+    }
+}
+
+impl Drop for RunningRepair {
+    fn drop(&mut self) {
+        self.arrived(0);
+        self.repairs
+            .queue()
+            .done(&self.job, self.is_syncing.load(Ordering::Relaxed));
+        if !self.repairs.node.stop.is_cancelled() {
+            self.repairs.start_more();
+        }
+    }
+}
+
+impl RepairRunner {
+    /// Creates a runner with at most `streams_max` streams each for normal and urgent jobs.
+    #[must_use]
+    pub fn new(node: Arc<StorageNode>, streams_max: u32) -> Self {
+        let streams_max = streams_max.max(1);
+        let queue = JobQueue {
+            streams: STREAMS_DEFAULT.min(streams_max),
+            ..JobQueue::default()
+        };
+        Self {
+            node,
+            streams_max,
+            queue: Arc::new(Mutex::new(queue)),
+        }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, JobQueue> {
+        self.queue.lock()
+    }
+
+    /// Queues jobs, and sets the number of streams unless `streams` is 0. Ignores duplicates and
+    /// jobs that do not fit.
+    pub fn submit(&self, jobs: &[RepairJob], streams: u32) {
+        let mut queue = self.queue();
+        if streams > 0 {
+            queue.streams = streams.min(self.streams_max);
+        }
+        for wire in jobs {
+            match RepairTask::parse(wire) {
+                Ok(job) => queue.push(job),
+                Err(error) => {
+                    tracing::warn!(job = wire.job_id, %error, "ignoring a malformed repair job")
+                }
+            }
+        }
+        drop(queue);
+        self.start_more();
+    }
+
+    fn start_more(&self) {
+        loop {
+            let Some(job) = self.queue().next() else {
+                return;
+            };
+            let running = RunningRepair {
+                repairs: self.clone(),
+                job,
+                is_syncing: AtomicBool::new(false),
+                arrived: AtomicU32::new(0),
+            };
+            self.node
+                .spawn_until_stop(async move { running.repairs.execute(&running).await });
+        }
+    }
+
+    async fn execute(&self, running: &RunningRepair) {
+        let job = &running.job;
+        let result = timeout_at(job.lease_end, self.send_replica(running))
+            .await
+            .unwrap_or_else(|_| {
+                Err(RpcError::new(
+                    ErrorCode::TimedOut,
+                    "the repair lease expired",
+                ))
+            });
+        if let Err(error) = &result {
+            tracing::info!(job = job.id, chunk = %job.chunk, target = %job.target, %error, "repair failed");
+            if error.code == ErrorCode::Indeterminate {
+                self.node.changes.record_unreachable(job.target);
+                // Each queued job for this target would occupy a stream until its connection times
+                // out. The leader picks other targets for them.
+                let cancelled = self.queue().cancel_target(job.target);
+                cancelled
+                    .iter()
+                    .for_each(|job| self.report(job, Some(error)));
+            }
+        } else {
+            failpoint::hit(Failpoint::RepairCopied);
+        }
+        // Bytes of a finished job must not also be reported as in flight.
+        running.arrived(0);
+        self.report(job, result.as_ref().err());
+    }
+
+    fn report(&self, job: &RepairTask, error: Option<&RpcError>) {
+        self.node.outbox.report_repair(RepairOutcome {
+            job_id: job.id,
+            chunk_id: convert::id_bytes(job.chunk.as_bytes()),
+            target: job.target.0,
+            code: error.map_or(0, |error| error.code as u32),
+            message: error.map(|error| error.message.clone()).unwrap_or_default(),
+        });
+    }
+
+    async fn send_replica(&self, running: &RunningRepair) -> Result<(), RpcError> {
+        let job = &running.job;
+        let member = self.node.member()?;
+        let id = job.chunk;
+        let chunk = self
+            .node
+            .with_engine(move |engine| engine.open(id))
+            .await
+            .inspect_err(|error| self.node.on_read_error(id, error))?;
+        let info = chunk.info().clone();
+        if info.sha256 != job.sha256 {
+            let error = RpcError::new(
+                ErrorCode::Corrupt,
+                format!("the local replica of chunk {id} has a different SHA-256"),
+            );
+            self.node.on_read_error(id, &error);
+            return Err(error);
+        }
+        let _guard = self.node.stream_guard();
+        let channel = self.node.peers.get(&job.address)?;
+        let (queue, batches) = mpsc::channel(READ_AHEAD);
+        let header = header(&info, member.cluster.as_bytes(), job.target);
+        let policy = StallPolicy {
+            timeout: self.node.limits.stall,
+            contended: None,
+        };
+        let read = async {
+            let read = self.read(chunk, &queue).await;
+            // If the read failed, closing the queue aborts the transfer.
+            drop(queue);
+            read
+        };
+        let complete = Notify::new();
+        let send = replicate::send(channel, header, batches, policy, |bytes| {
+            running.arrived(bytes);
+            if bytes >= job.length {
+                complete.notify_one();
+            }
+        });
+        let overlap = async {
+            complete.notified().await;
+            sleep(SYNC_USUAL).await;
+            running.overlap();
+            pending::<Infallible>().await
+        };
+        let (read, sent) = tokio::select! {
+            done = async { tokio::join!(read, send) } => done,
+            never = overlap => match never {},
+        };
+        read?;
+        sent
+    }
+
+    /// Reads the chunk and verifies every block, so that corruption is never propagated and is
+    /// attributed to this node.
+    async fn read(
+        &self,
+        chunk: Arc<dyn StoredChunk>,
+        queue: &mpsc::Sender<Vec<Bytes>>,
+    ) -> Result<(), RpcError> {
+        let length = chunk.info().length;
+        let mut offset = 0;
+        let stream = Arc::new(());
+        while offset < length {
+            let part = (length - offset).min(MESSAGE_BYTES as u32);
+            let mut buffer = self.node.buffers.acquire(
+                part as usize,
+                BufferGuard {
+                    permit: None,
+                    stream: stream.clone(),
+                },
+            );
+            let source = chunk.clone();
+            let filled = self.node.with_engine(move |_| {
+                source.read_at(buffer.as_mut_slice(), offset)?;
+                let info = source.info();
+                info.verify_blocks(offset, buffer.as_ref())
+                    .map_err(|mismatch| EngineError::Corrupt {
+                        id: info.id,
+                        reason: mismatch.to_string(),
+                    })?;
+                Ok(buffer)
+            });
+            let buffer = filled
+                .await
+                .inspect_err(|error| self.node.on_read_error(chunk.info().id, error))?;
+            if queue.send(vec![buffer.freeze()]).await.is_err() {
+                return Ok(()); // the target rejected the replica; its response says why
+            }
+            self.node
+                .counters
+                .bytes_read
+                .fetch_add(part.into(), Ordering::Relaxed);
+            self.node
+                .counters
+                .repair_bytes
+                .fetch_add(part.into(), Ordering::Relaxed);
+            offset += part;
+        }
+        Ok(())
+    }
+}
+
+fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
+    PutChunkHeader {
+        cluster_id: convert::id_bytes(cluster_id),
+        chunk_id: convert::id_bytes(info.id.as_bytes()),
+        file_id: convert::id_bytes(info.file_id.as_bytes()),
+        length: info.length,
+        sha256: convert::id_bytes(&info.sha256),
+        block_crc32c: info.block_crcs.clone(),
+        forward: vec![],
+        write_quorum: 1,
+        capability: Bytes::new(),
+        node_id: target.0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(id: u64, length: u32, urgent: bool) -> RepairTask {
+        RepairTask {
+            id,
+            chunk: ChunkId([0; 32]),
+            length,
+            sha256: [0; 32],
+            target: NodeId(1),
+            address: String::new(),
+            urgent,
+            lease_end: Instant::now(),
+        }
+    }
+
+    fn start_all(queue: &mut JobQueue) -> Vec<RepairTask> {
+        std::iter::from_fn(|| queue.next()).collect()
+    }
+
+    #[test]
+    fn small_chunks_share_a_stream_and_urgent_jobs_have_their_own() {
+        let mut queue = JobQueue {
+            streams: 2,
+            ..JobQueue::default()
+        };
+        (0..3).for_each(|id| queue.push(job(id, 4 << 20, false)));
+        queue.push(job(0, 4 << 20, false));
+        queue.push(job(50, 64 << 20, true));
+        let mut running = start_all(&mut queue);
+        assert_eq!(
+            running.iter().map(|job| job.id).collect::<Vec<_>>(),
+            [50, 0, 1]
+        );
+        (100..200).for_each(|id| queue.push(job(id, 4096, false)));
+        assert!(
+            queue.next().is_none(),
+            "the third large job is next and does not fit"
+        );
+        queue.done(&running.remove(1), false);
+        queue.done(&running.remove(1), false);
+        assert_eq!(
+            start_all(&mut queue).len(),
+            1 + 16,
+            "one large job and a stream of small ones"
+        );
+    }
+
+    #[test]
+    fn urgent_job_is_promoted_and_jobs_for_lost_target_are_cancelled() {
+        let mut queue = JobQueue {
+            streams: 1,
+            ..JobQueue::default()
+        };
+        (0..4).for_each(|id| {
+            queue.push(RepairTask {
+                target: NodeId(id as u32 % 2),
+                ..job(id, 4 << 20, false)
+            })
+        });
+        let running = start_all(&mut queue);
+        assert_eq!(running.len(), 1);
+        queue.push(job(0, 4 << 20, true));
+        assert!(queue.next().is_none(), "the job is already running");
+        queue.push(RepairTask {
+            target: NodeId(1),
+            ..job(3, 4 << 20, true)
+        });
+        assert_eq!(
+            queue.next().map(|job| (job.id, job.urgent)),
+            Some((3, true))
+        );
+        assert_eq!(
+            queue
+                .cancel_target(NodeId(1))
+                .iter()
+                .map(|job| job.id)
+                .collect::<Vec<_>>(),
+            [1]
+        );
+        queue.push(job(1, 4 << 20, false));
+        assert_eq!(
+            queue.waiting[0]
+                .iter()
+                .map(|job| job.id)
+                .collect::<Vec<_>>(),
+            [2, 1],
+            "a cancelled job can be resubmitted"
+        );
+    }
+
+    #[test]
+    fn next_job_starts_while_target_syncs() {
+        let mut queue = JobQueue {
+            streams: 2,
+            ..JobQueue::default()
+        };
+        (0..12).for_each(|id| queue.push(job(id, 4 << 20, false)));
+        let mut arrived = Vec::new();
+        for _ in 1..JOBS_PER_STREAM {
+            let sending = start_all(&mut queue);
+            assert_eq!(sending.len(), 2);
+            sending.iter().for_each(|job| queue.overlap(job));
+            arrived.extend(sending);
+        }
+        let sending = start_all(&mut queue);
+        assert_eq!(sending.len(), 2);
+        queue.overlap(&sending[0]);
+        assert!(
+            queue.next().is_none(),
+            "too many jobs are waiting for syncs"
+        );
+        queue.done(&arrived[0], true);
+        assert_eq!(start_all(&mut queue).len(), 1);
+        queue.done(&sending[1], false);
+        assert_eq!(start_all(&mut queue).len(), 1);
+    }
+
+    #[test]
+    fn the_number_of_streams_changes_while_jobs_run() {
+        let mut queue = JobQueue {
+            streams: 4,
+            ..JobQueue::default()
+        };
+        (0..8).for_each(|id| queue.push(job(id, 4 << 20, false)));
+        let mut running = start_all(&mut queue);
+        assert_eq!(running.len(), 4);
+        queue.streams = 1;
+        queue.done(&running.remove(0), false);
+        assert!(queue.next().is_none());
+        running.drain(..).for_each(|job| queue.done(&job, false));
+        assert_eq!(start_all(&mut queue).len(), 1);
+        queue.streams = 3;
+        assert_eq!(start_all(&mut queue).len(), 2);
+        assert_eq!(queue.known.len(), 4, "finished jobs are removed");
+    }
+}

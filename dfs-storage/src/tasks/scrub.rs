@@ -1,0 +1,397 @@
+//! The scrubber: periodically reads and verifies every chunk of a volume.
+//!
+//! ```text
+//!   Waiting ──interval elapsed, or `start`──► Running (in id order) ──end──► Waiting
+//!                                                │ ▲
+//!                                          `pause` `resume`
+//! ```
+//!
+//! Progress is saved in the volume's `SCRUB` file (see [`checkpoint`]), so a restart rereads at
+//! most `SAVE_CHUNKS` chunks. The `pace` module computes the delay between chunks. Reads run on the
+//! I/O pool. Corrupt replicas are quarantined by the engine and reported by the node.
+//!
+//! A command applies to all volumes of a node. Each volume persists the sequence numbers of the
+//! last commands, so a volume that was offline catches up from the others, even after a restart.
+
+pub mod checkpoint;
+mod pace;
+mod run;
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_common::{
+    ChunkId,
+    clock::unix_now_ns,
+    disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState},
+};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{node::StorageNode, volume::Volume};
+use checkpoint::{PassProgress, ScrubCheckpoint};
+use pace::ScrubPacer;
+
+/// Progress is saved after this many chunks (256 MiB, which takes seconds to reread).
+const SAVE_CHUNKS: u64 = 64;
+/// Progress is also saved after this time.
+const SAVE_AFTER: Duration = if cfg!(test) {
+    Duration::from_millis(20)
+} else {
+    Duration::from_secs(10)
+};
+
+/// Scrub schedule and throttling.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct ScrubSettings {
+    /// Time between the starts of two passes; `None` to scrub only on request.
+    pub interval: Option<Duration>,
+    /// Delay between chunks, as a multiple of the average time to read one.
+    pub tranquility: f64,
+}
+
+/// The scrubber of one volume.
+#[derive(Debug)]
+pub struct Scrubber {
+    volume: Arc<Volume>,
+    settings: ScrubSettings,
+    state: Mutex<ScrubberState>,
+    wake: Notify,
+}
+
+#[derive(Debug)]
+struct ScrubberState {
+    checkpoint: ScrubCheckpoint,
+    pace: ScrubPacer,
+    /// Whether the checkpoint must be saved immediately.
+    unsaved: bool,
+    /// Whether the volume had no checkpoint when it last came online.
+    is_new: bool,
+    /// Sequence number of the last persisted command.
+    saved: u64,
+}
+
+/// The next step of the scrubber.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum ScrubStep {
+    /// Sleep for this long, or until a command arrives.
+    Sleep(Duration),
+    /// Verify the chunk after this id.
+    Read(Option<ChunkId>),
+}
+
+/// Maximum sleep time, after which the wall clock is read again because it may have been adjusted.
+const SLEEP_MAX: Duration = Duration::from_secs(60);
+
+impl Scrubber {
+    /// Creates the scrubber of `volume` from its checkpoint. Blocks.
+    #[must_use]
+    pub fn open(volume: Arc<Volume>, settings: ScrubSettings) -> Self {
+        let (checkpoint, is_new) = load(&volume, settings);
+        let pace = ScrubPacer::new(settings.tranquility);
+        let saved = checkpoint.last_command;
+        let state = ScrubberState {
+            checkpoint,
+            pace,
+            unsaved: true,
+            is_new,
+            saved,
+        };
+        Self {
+            volume,
+            settings,
+            state: Mutex::new(state),
+            wake: Notify::new(),
+        }
+    }
+
+    /// Reloads the checkpoint of a volume that is back online, and applies the commands that it
+    /// missed. Blocks.
+    pub fn reload(&self) {
+        let (checkpoint, is_new) = load(&self.volume, self.settings);
+        {
+            let mut state = self.state();
+            // The in-memory state includes all commands received while the volume was offline.
+            let latest = std::mem::replace(&mut state.checkpoint, checkpoint);
+            state.is_new = is_new;
+            state.saved = checkpoint.last_command;
+            state.unsaved = true;
+            state.catch_up(&latest);
+        }
+        self.wake.notify_one();
+    }
+
+    /// Returns the sequence number of the last applied command, or 0.
+    pub(crate) fn last_command(&self) -> u64 {
+        self.state().checkpoint.last_command
+    }
+
+    /// Returns whether `number` is the last command persisted on this volume.
+    pub(crate) fn has_saved(&self, number: u64) -> bool {
+        self.state().saved == number
+    }
+
+    fn state(&self) -> MutexGuard<'_, ScrubberState> {
+        self.state.lock()
+    }
+
+    /// Returns the volume.
+    #[must_use]
+    pub fn volume(&self) -> &Arc<Volume> {
+        &self.volume
+    }
+
+    /// Applies a command. It is persisted shortly afterwards, or when the volume is back online.
+    pub fn apply_command(
+        &self,
+        ScrubCommand {
+            seq: number,
+            action: verb,
+        }: ScrubCommand,
+    ) {
+        {
+            let mut state = self.state();
+            match verb {
+                ScrubAction::Start => {
+                    state.begin(unix_now_ns());
+                    state.checkpoint.last_start_command = number;
+                }
+                ScrubAction::Pause => state.checkpoint.paused = true,
+                ScrubAction::Resume => state.checkpoint.paused = false,
+            }
+            state.checkpoint.last_command = number;
+            state.unsaved = true;
+        }
+        tracing::info!(disk = %self.volume.path().display(), ?verb, "received a scrub command");
+        self.wake.notify_one();
+    }
+
+    /// Counts a corrupt replica on this volume, whether the scrubber or a reader found it.
+    pub fn record_corrupt(&self) {
+        if let Some(pass) = &mut self.state().checkpoint.pass {
+            pass.bad += 1;
+        }
+    }
+
+    /// Returns the current scrub status.
+    #[must_use]
+    pub fn report(&self) -> ScrubReport {
+        let state = self.state();
+        let ScrubCheckpoint {
+            paused,
+            next_ns,
+            pass,
+            last,
+            ..
+        } = &state.checkpoint;
+        let pass = pass.unwrap_or_default();
+        let running = state.checkpoint.pass.is_some();
+        let scrub_state = match (paused, running, self.settings.interval) {
+            (true, ..) => ScrubState::Paused,
+            (false, true, _) => ScrubState::Running,
+            (false, false, Some(_)) => ScrubState::Waiting,
+            (false, false, None) => ScrubState::Off,
+        };
+        let rate = if scrub_state == ScrubState::Running {
+            state.pace.rate(Instant::now())
+        } else {
+            None
+        };
+        ScrubReport {
+            state: scrub_state,
+            started_ns: pass.started_ns,
+            chunks: pass.chunks,
+            bytes: pass.bytes,
+            bad: pass.bad,
+            done: if running { pass.done() } else { 0.0 },
+            bytes_per_s: rate.map_or(0.0, |rate| rate.bytes_per_s),
+            eta_ms: rate
+                .and_then(|rate| rate.eta(pass.done()))
+                .map(|eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
+            next_ns: if self.settings.interval.is_some() && !running {
+                *next_ns
+            } else {
+                0
+            },
+            last: *last,
+        }
+    }
+
+    /// Returns the start time of the last pass that covered the chunk, in nanoseconds since the
+    /// Unix epoch, or 0 if there is none. The chunk was intact at or after that time.
+    #[must_use]
+    pub fn verified_ns(&self, id: ChunkId) -> i64 {
+        let state = self.state();
+        let now = state
+            .checkpoint
+            .pass
+            .filter(|pass| pass.cursor.is_some_and(|cursor| id <= cursor));
+        now.map(|pass| pass.started_ns)
+            .or(state.checkpoint.last.map(|pass| pass.started_ns))
+            .unwrap_or(0)
+    }
+
+    fn next(&self, now_ns: i64) -> ScrubStep {
+        let mut state = self.state();
+        if state.checkpoint.paused || self.volume.offline_reason().is_some() {
+            return ScrubStep::Sleep(SLEEP_MAX);
+        }
+        if let Some(pass) = state.checkpoint.pass {
+            return ScrubStep::Read(pass.cursor);
+        }
+        let Some(interval) = self.settings.interval else {
+            return ScrubStep::Sleep(SLEEP_MAX);
+        };
+        // The interval may have been shortened, or the clock may have been wrong when the pass was
+        // scheduled.
+        let next_ns = state
+            .checkpoint
+            .next_ns
+            .min(now_ns.saturating_add(nanos(interval)));
+        state.checkpoint.next_ns = next_ns;
+        let wait = next_ns.saturating_sub(now_ns);
+        if wait > 0 {
+            return ScrubStep::Sleep(Duration::from_nanos(wait.unsigned_abs()).min(SLEEP_MAX));
+        }
+        state.begin(now_ns);
+        ScrubStep::Read(None)
+    }
+
+    /// Returns the deadline of the pass, if there is one.
+    fn deadline_ns(&self, pass: PassProgress) -> Option<i64> {
+        self.settings
+            .interval
+            .map(|interval| pass.started_ns.saturating_add(nanos(interval)))
+    }
+
+    /// Spawns the scrub task.
+    pub fn start(self: &Arc<Self>, node: &Arc<StorageNode>) {
+        let scrubber = self.clone();
+        let node = node.clone();
+        node.tasks.clone().spawn(async move {
+            node.stop
+                .clone()
+                .run_until_cancelled(run::run(&scrubber, &node))
+                .await;
+            // Save the progress, so that a restart does not repeat it.
+            if let Err(error) = run::save(&scrubber, &node).await {
+                run::warn_unsaved(&scrubber, &error);
+            }
+        });
+    }
+}
+
+/// Applies to each volume the commands that it missed while it was offline.
+pub(crate) fn catch_up(scrubbers: &[Arc<Scrubber>]) {
+    let latest = scrubbers
+        .iter()
+        .map(|scrubber| scrubber.state().checkpoint)
+        .max_by_key(|known| known.last_command);
+    let latest = latest.unwrap_or_default();
+    for scrubber in scrubbers {
+        scrubber.state().catch_up(&latest);
+        scrubber.wake.notify_one();
+    }
+}
+
+/// Loads the checkpoint of a volume. If there is none, returns a new one and `true`.
+fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
+    let now_ns = unix_now_ns();
+    // An offline volume may hang, so it is not read until it is back online.
+    let saved = if volume.offline_reason().is_none() {
+        ScrubCheckpoint::load(volume.path())
+    } else {
+        None
+    };
+    if let Some(saved) = saved {
+        return (saved, false);
+    }
+    // Replicas on a new volume were verified when they were written. The first pass is staggered by
+    // volume id, so that nodes started together do not scrub at the same time.
+    let half = settings.interval.unwrap_or_default() / 2;
+    let spread = f64::from(volume.id().as_bytes()[0]) / 256.0;
+    let next_ns = now_ns.saturating_add(nanos(half + half.mul_f64(spread)));
+    (
+        ScrubCheckpoint {
+            next_ns,
+            ..ScrubCheckpoint::default()
+        },
+        true,
+    )
+}
+
+impl ScrubberState {
+    /// Applies the commands in `latest` that this volume missed. A new volume needs no pass.
+    fn catch_up(&mut self, latest: &ScrubCheckpoint) {
+        let known = self.checkpoint.last_command;
+        if latest.last_command <= known {
+            return;
+        }
+        if latest.last_start_command > known && !self.is_new {
+            self.begin(unix_now_ns());
+        }
+        let ScrubCheckpoint {
+            paused,
+            last_command: ordered,
+            last_start_command: started,
+            ..
+        } = *latest;
+        self.checkpoint.paused = paused;
+        self.checkpoint.last_command = ordered;
+        self.checkpoint.last_start_command = started;
+        self.unsaved = true;
+    }
+
+    fn begin(&mut self, now_ns: i64) {
+        self.checkpoint.pass = Some(PassProgress {
+            started_ns: now_ns,
+            ..PassProgress::default()
+        });
+        self.checkpoint.paused = false;
+        self.pace.reset_rate();
+        self.unsaved = true;
+    }
+}
+
+fn nanos(span: Duration) -> i64 {
+    i64::try_from(span.as_nanos()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::{VolumeLimits, node_dirs::NodeDirs};
+
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    #[test]
+    fn pass_scheduled_with_wrong_clock_starts_after_one_interval() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let dirs = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs;
+        let (path, dir) = dirs.into_iter().next().expect("one");
+        let volume = Arc::new(Volume::open(
+            path,
+            dir,
+            VolumeLimits {
+                share: 1,
+                ..VolumeLimits::default()
+            },
+        ));
+        let scrubber = Scrubber::open(
+            volume,
+            ScrubSettings {
+                interval: Some(DAY),
+                tranquility: 1.0,
+            },
+        );
+        let now_ns = unix_now_ns();
+        scrubber.state().checkpoint.next_ns = now_ns + nanos(DAY * 365);
+        assert_eq!(scrubber.next(now_ns), ScrubStep::Sleep(SLEEP_MAX));
+        assert_eq!(
+            scrubber.next(now_ns + nanos(DAY) - 1),
+            ScrubStep::Sleep(Duration::from_nanos(1))
+        );
+        assert_eq!(scrubber.next(now_ns + nanos(DAY)), ScrubStep::Read(None));
+    }
+}

@@ -1,0 +1,223 @@
+//! Scrub throttling and rate measurement. Pure: the caller passes the time.
+//!
+//! Source: Garage's tranquilizer. The delay is a multiple of the average step time, so the scrub
+//! uses a fixed share of the disk's throughput. The delay grows under foreground load, and shrinks
+//! to zero if the pass would otherwise miss its deadline.
+
+use std::{collections::VecDeque, time::Duration};
+
+use tokio::time::Instant;
+
+/// Weight of the newest step in the exponential moving average.
+const WEIGHT: f64 = 0.125;
+/// Factor applied to the delay when the I/O pool is fully busy.
+const BUSY_FACTOR: f64 = 8.0;
+/// Fraction of the remaining time to plan for. The rest is a margin for interruptions.
+const PLANNED: f64 = 0.8;
+/// Maximum delay, which bounds the age of the reported progress.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Window over which the rate is measured.
+const RATE_SPAN: Duration = Duration::from_secs(60);
+/// Minimum time between two samples.
+const SAMPLE_GAP: Duration = Duration::from_millis(500);
+
+/// The remaining work and time of a pass.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RemainingWork {
+    /// Estimated number of chunks.
+    pub(super) chunks: f64,
+    /// Time until the deadline; `None` if there is none.
+    pub(super) time: Option<Duration>,
+}
+
+/// The rate of a pass.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct ScrubRate {
+    pub(super) bytes_per_s: f64,
+    /// Fraction of the pass per second.
+    pub(super) done_per_s: f64,
+}
+
+impl ScrubRate {
+    /// Returns the remaining time of a pass whose completed fraction is `done`.
+    pub(super) fn eta(&self, done: f64) -> Option<Duration> {
+        let seconds = (1.0 - done) / self.done_per_s;
+        (self.done_per_s > 0.0)
+            .then(|| Duration::try_from_secs_f64(seconds).ok())
+            .flatten()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ScrubPacer {
+    tranquility: f64,
+    /// Average time of a step in seconds.
+    average: Option<f64>,
+    samples: VecDeque<(Instant, u64, f64)>,
+}
+
+impl ScrubPacer {
+    pub(super) fn new(tranquility: f64) -> Self {
+        Self {
+            tranquility,
+            average: None,
+            samples: VecDeque::new(),
+        }
+    }
+
+    /// Records the duration of a step.
+    pub(super) fn step(&mut self, took: Duration) {
+        let took = took.as_secs_f64();
+        self.average = Some(
+            self.average
+                .map_or(took, |average| average + (took - average) * WEIGHT),
+        );
+    }
+
+    /// Returns the delay before the next step. `busy` is the utilization of the I/O pool, 0 to 1.
+    pub(super) fn pause(&self, busy: f64, left: RemainingWork) -> Duration {
+        let average = self.average.unwrap_or(0.0);
+        let wanted =
+            average * self.tranquility * (1.0 + (BUSY_FACTOR - 1.0) * busy.clamp(0.0, 1.0));
+        let allowed = left.time.map_or(f64::INFINITY, |time| {
+            (time.as_secs_f64() * PLANNED / left.chunks.max(1.0) - average).max(0.0)
+        });
+        Duration::try_from_secs_f64(wanted.min(allowed))
+            .unwrap_or(PAUSE_MAX)
+            .min(PAUSE_MAX)
+    }
+
+    /// Records the progress of the pass.
+    pub(super) fn sample(&mut self, now: Instant, bytes: u64, done: f64) {
+        let is_new = self
+            .samples
+            .back()
+            .is_none_or(|(at, ..)| now.saturating_duration_since(*at) >= SAMPLE_GAP);
+        if is_new {
+            self.samples.push_back((now, bytes, done));
+        }
+        while self.samples.len() > 2
+            && self
+                .samples
+                .front()
+                .is_some_and(|(at, ..)| now.saturating_duration_since(*at) > RATE_SPAN)
+        {
+            self.samples.pop_front();
+        }
+    }
+
+    pub(super) fn reset_rate(&mut self) {
+        self.samples.clear();
+    }
+
+    /// Returns the rate over the last minute, or `None` if there was no progress.
+    pub(super) fn rate(&self, now: Instant) -> Option<ScrubRate> {
+        let (from, from_bytes, from_done) = self.samples.front()?;
+        let (_, bytes, done) = self.samples.back()?;
+        // Measure up to now, so that the rate of a stalled scrub decays.
+        let seconds = now.saturating_duration_since(*from).as_secs_f64();
+        let bytes = bytes.saturating_sub(*from_bytes);
+        (bytes > 0 && seconds > 0.0).then(|| ScrubRate {
+            bytes_per_s: bytes as f64 / seconds,
+            done_per_s: (done - from_done) / seconds,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+    const FREE: RemainingWork = RemainingWork {
+        chunks: 1000.0,
+        time: None,
+    };
+
+    fn paced(step: Duration) -> ScrubPacer {
+        let mut pace = ScrubPacer::new(4.0);
+        (0..50).for_each(|_| pace.step(step));
+        pace
+    }
+
+    #[test]
+    fn delay_scales_with_step_time_and_load() {
+        assert_eq!(
+            ScrubPacer::new(4.0).pause(0.0, FREE),
+            Duration::ZERO,
+            "no step was recorded"
+        );
+        let pace = paced(10 * MS);
+        assert_eq!(pace.pause(0.0, FREE).as_millis(), 40);
+        assert_eq!(pace.pause(1.0, FREE).as_millis(), 320);
+        assert!(pace.pause(0.5, FREE) > pace.pause(0.25, FREE));
+        assert_eq!(paced(Duration::from_secs(100)).pause(0.0, FREE), PAUSE_MAX);
+    }
+
+    #[test]
+    fn deadline_shortens_delay_to_zero() {
+        let pace = paced(10 * MS);
+        let left = |seconds| RemainingWork {
+            chunks: 1000.0,
+            time: Some(Duration::from_secs(seconds)),
+        };
+        assert_eq!(
+            pace.pause(0.0, left(1000)).as_millis(),
+            40,
+            "the deadline is far away"
+        );
+        assert_eq!(
+            pace.pause(1.0, left(25)).as_millis(),
+            10,
+            "20 ms per chunk, even under load"
+        );
+        assert_eq!(pace.pause(0.0, left(10)), Duration::ZERO);
+        assert_eq!(pace.pause(0.0, left(0)), Duration::ZERO, "overdue");
+    }
+
+    /// If the disk is fast enough, a pass meets its deadline under any foreground load.
+    #[test]
+    fn pass_meets_its_deadline() {
+        for (busy, chunks, seconds) in [
+            (0.0, 1000, 1000),
+            (1.0, 1000, 100),
+            (1.0, 100, 2),
+            (0.5, 5000, 90),
+        ] {
+            let mut pace = ScrubPacer::new(4.0);
+            let mut left = Duration::from_secs(seconds);
+            for n in 0..chunks {
+                pace.step(10 * MS);
+                let rest = RemainingWork {
+                    chunks: f64::from(chunks - n),
+                    time: Some(left),
+                };
+                left = left
+                    .checked_sub(10 * MS + pace.pause(busy, rest))
+                    .expect("in time");
+            }
+        }
+    }
+
+    #[test]
+    fn rate_covers_last_minute_and_yields_eta() {
+        let t0 = Instant::now();
+        let mut pace = ScrubPacer::new(4.0);
+        assert_eq!(pace.rate(t0), None);
+        for second in 0..200_u32 {
+            let factor = if second < 100 { 1 } else { 10 };
+            let bytes = u64::from(second.min(100) + second.saturating_sub(100) * factor);
+            pace.sample(
+                t0 + Duration::from_secs(second.into()),
+                bytes,
+                bytes as f64 / 2000.0,
+            );
+        }
+        let rate = pace.rate(t0 + Duration::from_secs(199)).expect("there");
+        assert!((rate.bytes_per_s - 10.0).abs() < 0.5, "{rate:?}");
+        let eta = rate.eta(0.5).expect("told").as_secs();
+        assert!((98..=102).contains(&eta), "{eta}");
+        let still = pace.rate(t0 + Duration::from_secs(400)).expect("there");
+        assert!(still.bytes_per_s < 3.0, "the rate decays: {still:?}");
+    }
+}

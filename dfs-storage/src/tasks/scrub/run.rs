@@ -1,0 +1,310 @@
+//! The scrub loop.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use dfs_common::{
+    ChunkId,
+    clock::unix_now_ns,
+    disk_report::{DiskEvent, DiskEventKind, ScrubPass},
+    failpoint::{self, Failpoint},
+};
+use dfs_proto::status::RpcError;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    SAVE_AFTER, SAVE_CHUNKS, ScrubStep, Scrubber, checkpoint::PassProgress, nanos,
+    pace::RemainingWork,
+};
+use crate::{
+    engine::{EngineError, VerifyOutcome},
+    node::StorageNode,
+};
+
+/// Number of ids per listing.
+const IDS: usize = 512;
+/// Retry delay after the volume could not be listed.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
+/// file does not take the volume offline. A full disk may also stay full for a long time.
+const SAVE_RETRY_DELAY: Duration = if cfg!(test) {
+    SAVE_AFTER
+} else {
+    Duration::from_secs(60)
+};
+
+/// Ids prefetched for the current pass.
+#[derive(Default)]
+struct PrefetchedIds {
+    ids: VecDeque<ChunkId>,
+    /// The id that precedes them.
+    after: Option<ChunkId>,
+}
+
+/// Scrubs until cancelled.
+///
+/// # Cancel safety
+/// Cancel safe: chunks that were verified but not recorded are verified again.
+pub(super) async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
+    let mut prefetched = PrefetchedIds::default();
+    let mut saved = (Instant::now(), 0);
+    let mut failed: Option<Instant> = None;
+    loop {
+        let is_due = scrubber.state().unsaved
+            || saved.1 >= SAVE_CHUNKS
+            || (saved.1 > 0 && saved.0.elapsed() >= SAVE_AFTER);
+        if is_due && failed.is_none_or(|failed| failed.elapsed() >= SAVE_RETRY_DELAY) {
+            let error = save(scrubber, node).await.err();
+            if let Some(error) = error.as_ref().filter(|_| failed.is_none()) {
+                warn_unsaved(scrubber, error);
+            }
+            saved = (Instant::now(), 0);
+            failed = error.map(|_| Instant::now());
+        }
+        let delay = match scrubber.next(unix_now_ns()) {
+            ScrubStep::Sleep(delay) => delay,
+            ScrubStep::Read(cursor) => match step(scrubber, node, cursor, &mut prefetched).await {
+                Ok(pause) => {
+                    saved.1 += 1;
+                    pause
+                }
+                Err(error) => {
+                    tracing::warn!(disk = %scrubber.volume.path().display(), %error, "scrub step failed; retrying");
+                    RETRY_DELAY
+                }
+            },
+        };
+        let delay = if failed.is_some() {
+            delay.min(SAVE_RETRY_DELAY)
+        } else {
+            delay
+        };
+        // Yields to other tasks even if the delay is zero.
+        tokio::select! {
+            () = sleep(delay) => {}
+            // Try to persist a command immediately, because its sender waits for that.
+            () = scrubber.wake.notified() => failed = None,
+        }
+    }
+}
+
+/// Saves the checkpoint, unless the volume is offline: a different disk may be mounted in its
+/// place.
+///
+/// # Errors
+/// The checkpoint cannot be written. It stays marked as unsaved.
+pub(super) async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), String> {
+    if scrubber.volume.offline_reason().is_some() {
+        return Ok(());
+    }
+    let checkpoint = {
+        let mut state = scrubber.state();
+        state.unsaved = false;
+        state.checkpoint
+    };
+    failpoint::hit(Failpoint::ScrubVerified);
+    let volume = scrubber.volume.clone();
+    let save = move || {
+        let path = volume.path();
+        volume.check_mounted()?;
+        volume.with_engine(|_| {
+            checkpoint
+                .save(path)
+                .map_err(|error| EngineError::io("write the checkpoint in", path, error))
+        })
+    };
+    let saved = node.pool.run(save).await;
+    let error = match saved {
+        Ok(Ok(())) => {
+            let before = std::mem::replace(&mut scrubber.state().saved, checkpoint.last_command);
+            if before != checkpoint.last_command {
+                // The sender of the command waits until it is persisted.
+                node.changes.wake();
+            }
+            return Ok(());
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    scrubber.state().unsaved = true;
+    Err(error)
+}
+
+/// Warns that a restart would repeat part of the pass and lose the last commands.
+pub(super) fn warn_unsaved(scrubber: &Scrubber, error: &str) {
+    tracing::warn!(disk = %scrubber.volume.path().display(), error, "cannot write the scrub checkpoint");
+}
+
+/// Verifies the chunk after `cursor`, or finishes the pass. Returns the delay before the next step.
+async fn step(
+    scrubber: &Arc<Scrubber>,
+    node: &Arc<StorageNode>,
+    cursor: Option<ChunkId>,
+    prefetched: &mut PrefetchedIds,
+) -> Result<Duration, RpcError> {
+    // List again if the prefetched ids are used up or the cursor has moved: the pass was restarted,
+    // the volume came back with an older checkpoint, or the last step failed.
+    if prefetched.ids.is_empty() || prefetched.after != cursor {
+        let volume = scrubber.volume.clone();
+        let list = move || {
+            let ids = volume.with_engine(|engine| engine.ids(cursor, IDS))?;
+            // An empty list ends the pass, unless the disk was unmounted or replaced.
+            if ids.is_empty() {
+                volume.check_mounted()?;
+            }
+            Ok::<_, EngineError>(ids)
+        };
+        let ids = node
+            .pool
+            .run(list)
+            .await?
+            .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
+        *prefetched = PrefetchedIds {
+            ids: ids.into(),
+            after: cursor,
+        };
+    }
+    let Some(id) = prefetched.ids.pop_front() else {
+        finish_pass(scrubber, node);
+        return Ok(Duration::ZERO);
+    };
+    prefetched.after = Some(id);
+    let started = Instant::now();
+    let volume = scrubber.volume.clone();
+    let outcome = node
+        .pool
+        .run(move || volume.with_engine(|engine| engine.verify_or_quarantine(id, false)))
+        .await?;
+    let took = started.elapsed();
+    let bytes = match outcome {
+        Ok(VerifyOutcome::Intact(info)) => Some(info.length),
+        Ok(VerifyOutcome::Missing) => None,
+        Ok(VerifyOutcome::Quarantined { reason }) => {
+            node.on_quarantined(&scrubber.volume, id, reason);
+            None
+        }
+        Ok(VerifyOutcome::QuarantineFailed { .. }) => {
+            scrubber.record_corrupt();
+            node.verify_queue.suspect(id);
+            None
+        }
+        Err(error) => {
+            tracing::info!(chunk = %id, %error, "cannot read a replica; verification will be retried");
+            node.verify_queue.suspect(id);
+            None
+        }
+    };
+    Ok(advance_cursor(scrubber, node, (cursor, id), bytes, took))
+}
+
+/// Advances the cursor from `from` to `id`. Returns the delay before the next step.
+fn advance_cursor(
+    scrubber: &Scrubber,
+    node: &StorageNode,
+    (from, id): (Option<ChunkId>, ChunkId),
+    bytes: Option<u32>,
+    took: Duration,
+) -> Duration {
+    let mut state = scrubber.state();
+    state.pace.step(took);
+    let Some(pass) = state
+        .checkpoint
+        .pass
+        .as_mut()
+        .filter(|pass| pass.cursor == from)
+    else {
+        return Duration::ZERO; // the pass was restarted meanwhile
+    };
+    pass.cursor = Some(id);
+    if let Some(bytes) = bytes {
+        pass.chunks = pass.chunks + 1;
+        pass.bytes = pass.bytes + u64::from(bytes);
+    }
+    let pass = *pass;
+    state.pace.sample(Instant::now(), pass.bytes, pass.done());
+    let time = scrubber.deadline_ns(pass).map(|deadline| {
+        Duration::from_nanos(u64::try_from(deadline.saturating_sub(unix_now_ns())).unwrap_or(0))
+    });
+    let chunks = scrubber
+        .volume
+        .with_engine(|engine| Ok(engine.counts().0))
+        .unwrap_or(0) as f64
+        * (1.0 - pass.done());
+    state
+        .pace
+        .pause(node.pool.utilization(), RemainingWork { chunks, time })
+}
+
+/// Finishes the pass and schedules the next one.
+fn finish_pass(scrubber: &Scrubber, node: &StorageNode) {
+    let now_ns = unix_now_ns();
+    let mut state = scrubber.state();
+    let Some(PassProgress {
+        started_ns,
+        chunks,
+        bytes,
+        bad,
+        ..
+    }) = state.checkpoint.pass.take()
+    else {
+        return;
+    };
+    let pass = ScrubPass {
+        started_ns,
+        ended_ns: now_ns,
+        chunks,
+        bytes,
+        bad,
+    };
+    state.checkpoint.last = Some(pass);
+    let interval = scrubber.settings.interval.unwrap_or_default();
+    state.checkpoint.next_ns = started_ns.saturating_add(nanos(interval)).max(now_ns);
+    state.unsaved = true;
+    drop(state);
+    tracing::info!(disk = %scrubber.volume.path().display(), chunks, bytes, bad, "scrub pass finished");
+    let id = scrubber.volume.id();
+    let path = scrubber.volume.path().display().to_string();
+    node.changes.record_event(DiskEvent {
+        id,
+        path,
+        kind: DiskEventKind::Pass(pass),
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use dfs_common::disk_report::{ScrubAction, ScrubCommand};
+
+    use super::*;
+    use crate::tasks::scrub::checkpoint::ScrubCheckpoint;
+
+    #[tokio::test]
+    async fn failed_checkpoint_write_is_retried() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let node = StorageNode::with_one_volume(dir.path());
+        let scrubber = node.scrubbers[0].clone();
+        // A directory at the path of the temporary file makes the save fail.
+        let obstacle = dir.path().join("SCRUB.tmp");
+        fs::create_dir(&obstacle).expect("mkdir");
+        scrubber.apply_command(ScrubCommand {
+            seq: 1,
+            action: ScrubAction::Pause,
+        });
+        save(&scrubber, &node)
+            .await
+            .expect_err("the temporary path is a directory");
+        assert!(scrubber.state().unsaved && !scrubber.has_saved(1));
+        fs::remove_dir(&obstacle).expect("rmdir");
+        let is_saved = async {
+            while !scrubber.has_saved(1) {
+                node.changes.woken().await;
+            }
+        };
+        tokio::select! {
+            () = run(&scrubber, &node) => {}
+            () = is_saved => {}
+        }
+        assert!(ScrubCheckpoint::load(dir.path()).is_some_and(|saved| saved.paused));
+    }
+}

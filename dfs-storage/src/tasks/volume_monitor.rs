@@ -1,0 +1,298 @@
+//! The volume monitor: takes failed volumes offline and brings recovered ones back online.
+//!
+//! Each volume is probed every few seconds, and immediately after an I/O error. Probes bypass the
+//! I/O pool, because all of its threads may be blocked on the disk being probed. [`crate::volume`]
+//! evaluates the results.
+
+use std::{cmp::Reverse, sync::Arc, time::Duration};
+
+use dfs_common::{
+    ChunkId, Uuid,
+    disk_report::{DiskEvent, DiskEventKind},
+};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    engine::{ChunkEngine as _, EngineError},
+    node::StorageNode,
+    tasks::scrub::{Scrubber, catch_up},
+    volume::{HealthAction, Volume, VolumeSet, dir::ProbeError},
+};
+
+/// Probe interval of a healthy volume.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of probes that include a write test.
+const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Probe interval of an unhealthy volume.
+const UNHEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A probe that takes longer counts as failed, but is not abandoned.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Number of ids per listing, across all volumes.
+const IDS: usize = 4096;
+
+/// Spawns a monitor for each volume. `uuid` is the uuid of the node.
+pub fn start(node: &Arc<StorageNode>, uuid: Uuid) {
+    for scrubber in &node.scrubbers {
+        node.spawn_until_stop(monitor(node.clone(), scrubber.clone(), uuid));
+    }
+    // A volume may have recovered while the node was stopped.
+    start_dedup(node, None);
+}
+
+type ProbeHandle = JoinHandle<Result<(), ProbeError>>;
+
+async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
+    let volume = scrubber.volume().clone();
+    let mut in_flight: Option<ProbeHandle> = None;
+    let mut pause = PROBE_INTERVAL;
+    let mut since_written = Duration::ZERO;
+    loop {
+        let is_suspect = tokio::select! {
+            () = sleep(pause) => pause == UNHEALTHY_PROBE_INTERVAL,
+            () = volume.wait_for_io_error(), if pause == PROBE_INTERVAL => true,
+        };
+        since_written += pause;
+        let write = is_suspect || since_written >= WRITE_PROBE_INTERVAL;
+        if write {
+            since_written = Duration::ZERO;
+        }
+        let probing = in_flight
+            .take()
+            .unwrap_or_else(|| probe(&volume, uuid, write));
+        let probed = await_probe(probing, &mut in_flight).await;
+        let is_healthy = matches!(
+            probed,
+            Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive)
+        );
+        pause = if is_healthy && volume.offline_reason().is_none() {
+            PROBE_INTERVAL
+        } else {
+            UNHEALTHY_PROBE_INTERVAL
+        };
+        match volume.evaluate_probe(probed) {
+            Some(HealthAction::TakeOffline(reason)) => take_offline(&node, &volume, &reason),
+            Some(HealthAction::BringOnline) => bring_online(&node, &scrubber, uuid).await,
+            None => {}
+        }
+        if volume.take_dirs_removed() {
+            tracing::warn!(disk = %volume.path().display(), "chunk directories were removed; requesting a full chunk report");
+            node.changes.request_full_report();
+            report_missing(&node, node.changes.recent_chunks());
+        }
+    }
+}
+
+fn probe(volume: &Arc<Volume>, uuid: Uuid, write: bool) -> ProbeHandle {
+    let volume = volume.clone();
+    dfs_proto::sim_hooks::spawn_blocking(move || volume.probe(uuid, write))
+}
+
+/// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
+/// too.
+async fn await_probe(
+    mut probing: ProbeHandle,
+    in_flight: &mut Option<ProbeHandle>,
+) -> Result<(), ProbeError> {
+    match timeout(PROBE_TIMEOUT, &mut probing).await {
+        Ok(Ok(probed)) => probed,
+        Ok(Err(error)) => Err(ProbeError::Transient(error.to_string())),
+        Err(_) => {
+            *in_flight = Some(probing);
+            Err(ProbeError::Permanent(format!(
+                "it has not responded for {} s",
+                PROBE_TIMEOUT.as_secs()
+            )))
+        }
+    }
+}
+
+fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
+    volume.take_offline(reason);
+    let path = volume.path().display().to_string();
+    tracing::error!(
+        disk = path,
+        reason,
+        chunks = volume.lost_chunks(),
+        "a disk has failed and was taken offline; its chunks are reported as lost"
+    );
+    if !node.volumes.any_online() {
+        tracing::error!(
+            "every disk of this node has failed; it cannot serve requests until one recovers"
+        );
+    }
+    let what = DiskEventKind::Failed {
+        reason: reason.to_owned(),
+        replicas: volume.lost_chunks(),
+    };
+    node.changes.record_event(DiskEvent {
+        id: volume.id(),
+        path,
+        kind: what,
+    });
+    node.changes.request_full_report();
+    report_missing(node, node.changes.recent_chunks());
+}
+
+/// Checks `ids` in the background and reports the missing chunks. A full chunk report cannot reveal
+/// lost chunks of uncommitted files, because the leader has no replica list to compare it with.
+pub fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
+    if ids.is_empty() {
+        return;
+    }
+    let worker = node.clone();
+    node.spawn_until_stop(async move {
+        let volumes = worker.volumes.clone();
+        let changes = worker.changes.clone();
+        let check = move || {
+            let is_missing =
+                |id: &ChunkId| matches!(volumes.locate(*id), Ok(None) | Err(EngineError::AllVolumesOffline));
+            // Report each chunk right after its check, so that the report of a concurrent write
+            // comes later.
+            ids.into_iter()
+                .filter(is_missing)
+                .for_each(|id| changes.record_removed(id));
+        };
+        match worker.pool.run(check).await {
+            Ok(()) => worker.changes.wake(),
+            Err(error) => tracing::debug!(%error, "cannot check for missing chunks; the full chunk report will reveal them"),
+        }
+    });
+}
+
+async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: Uuid) {
+    let volume = scrubber.volume().clone();
+    let path = volume.path().display().to_string();
+    let name = node.name.clone();
+    let membership = node.membership.get().copied();
+    let back = {
+        let scrubber = scrubber.clone();
+        dfs_proto::sim_hooks::spawn_blocking(move || {
+            scrubber.volume().bring_online(uuid, &name, membership)?;
+            scrubber.reload();
+            Ok::<(), String>(())
+        })
+    };
+    let error = match back.await {
+        Ok(Ok(())) => {
+            tracing::warn!(
+                disk = path,
+                "a disk is back online; its chunks are available again"
+            );
+            catch_up(&node.scrubbers);
+            // This event makes the leader forget which replicas the node has lost. Drop stale loss
+            // reports, so that none follows the event, and report the chunks that are still missing
+            // again.
+            node.changes.discard_unsent_losses();
+            node.changes.record_event(DiskEvent {
+                id: volume.id(),
+                path,
+                kind: DiskEventKind::Returned,
+            });
+            node.changes.request_full_report();
+            report_missing(node, node.changes.recently_lost());
+            start_dedup(node, Some(volume.id()));
+            return;
+        }
+        Ok(Err(error)) => error,
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(disk = path, error, "cannot bring a disk back online");
+    volume.record_failed_recovery();
+}
+
+/// Starts deleting duplicate replicas. Runs in the background, because it can take hours and
+/// monitoring must continue.
+fn start_dedup(node: &Arc<StorageNode>, returned: Option<Uuid>) {
+    if node.volumes.iter().nth(1).is_some() {
+        node.spawn_until_stop(delete_duplicates(node.clone(), returned));
+    }
+}
+
+/// Deletes all but one replica of each chunk that is on several local volumes.
+///
+/// Duplicates arise when repair recreates the chunks of an offline volume on the same node. The
+/// replica to keep is verified first. It is the one that is not on the `returned` volume or, if
+/// that is unknown, the newest one.
+async fn delete_duplicates(node: Arc<StorageNode>, returned: Option<Uuid>) {
+    let _guard = node.volumes.dedup_lock.lock().await;
+    let mut cursor = None;
+    let mut dropped = 0_u64;
+    let mut last = false;
+    while !last {
+        let volumes = node.volumes.clone();
+        let after = cursor;
+        let ids = match node.pool.run(move || volumes.ids(after, IDS)).await {
+            Ok(Ok((ids, is_last))) => {
+                last = is_last;
+                ids
+            }
+            // The remaining duplicates stay until the next start.
+            Ok(Err(error)) => {
+                return tracing::warn!(%error, "cannot list chunks to delete duplicate replicas");
+            }
+            Err(error) => {
+                return tracing::debug!(%error, "cannot list chunks to delete duplicate replicas");
+            }
+        };
+        cursor = ids.last().copied();
+        for id in ids
+            .chunk_by(|a, b| a == b)
+            .filter(|same| same.len() > 1)
+            .map(|same| same[0])
+        {
+            let volumes = node.volumes.clone();
+            match node
+                .pool
+                .run(move || delete_duplicate(&volumes, returned, id))
+                .await
+            {
+                Ok(Ok(true)) => dropped += 1,
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) => {
+                    tracing::warn!(chunk = %id, %error, "cannot delete a duplicate replica")
+                }
+                Err(error) => {
+                    tracing::debug!(chunk = %id, %error, "cannot delete a duplicate replica")
+                }
+            }
+        }
+    }
+    if dropped > 0 {
+        tracing::info!(chunks = dropped, "deleted duplicate replicas");
+    }
+}
+
+fn delete_duplicate(
+    volumes: &VolumeSet,
+    returned: Option<Uuid>,
+    id: ChunkId,
+) -> Result<bool, EngineError> {
+    let mut replicas = Vec::new();
+    for volume in volumes
+        .iter()
+        .filter(|volume| volume.offline_reason().is_none())
+    {
+        if volume.with_engine(|engine| engine.contains(id))? {
+            replicas.push(volume);
+        }
+    }
+    let stored = |volume: &Volume| {
+        volume
+            .with_engine(|engine| engine.stored_ns(id))
+            .ok()
+            .flatten()
+    };
+    replicas.sort_by_cached_key(|volume| (Some(volume.id()) == returned, Reverse(stored(volume))));
+    let Some((kept, others @ [_, ..])) = replicas.split_first() else {
+        return Ok(false);
+    };
+    kept.with_engine(|engine| engine.verify(id))?;
+    for other in others {
+        other.with_engine(|engine| engine.delete(id))?;
+    }
+    Ok(true)
+}

@@ -1,0 +1,741 @@
+//! Volumes: the data directories of a storage node, normally one per disk.
+//!
+//! A [`Volume`] is either online or offline. I/O errors and periodic probes move it between the two
+//! states, and an offline volume never blocks I/O on the others. [`VolumeSet`] presents the online
+//! volumes as one chunk store.
+
+pub mod dir;
+mod health;
+pub mod identity;
+pub mod node_dirs;
+mod set;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dfs_common::Uuid;
+use dfs_proto::{
+    metrics::{self, Histogram},
+    sim_hooks,
+};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::{runtime::Handle, sync::Notify, time::Instant};
+
+use self::health::VolumeHealth;
+pub use self::{
+    health::HealthAction,
+    set::{SharedPlacement, VolumeSet},
+};
+use crate::{
+    engine::{
+        ChunkEngine as _, ChunkInfo, ChunkWriter, EngineError, StoredChunk, WriteOutcome,
+        file_per_chunk::FileEngine,
+    },
+    io_pool::IoSlot,
+    volume::dir::{LockedDir, NodeMembership, ProbeError, VolumeDir, VolumeDirError},
+};
+
+/// A call that makes no progress for this long is considered hung even if probes succeed, because
+/// part of a disk (such as one device of a logical volume) can stop responding. A busy disk takes
+/// seconds per file.
+const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Space limits of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct VolumeLimits {
+    /// Maximum bytes of chunks; `None` for the size of the file system.
+    pub capacity: Option<u64>,
+    /// Bytes to leave free on the file system; `None` for the default.
+    pub reserve: Option<u64>,
+    /// Number of this node's volumes on the same file system, which share its free space.
+    pub share: u64,
+}
+
+/// One data directory of a storage node, normally on its own disk.
+#[derive(Debug)]
+pub struct Volume {
+    path: PathBuf,
+    limits: VolumeLimits,
+    state: RwLock<VolumeState>,
+    health: Mutex<VolumeHealth>,
+    /// Notified on an I/O error, to trigger a probe.
+    io_error: Notify,
+    /// Calls in progress on this volume, with their start times.
+    calls: Mutex<Vec<(Arc<IoSlot>, Instant)>>,
+    /// Latency of making a chunk durable, in seconds.
+    sync_latency: Histogram,
+}
+
+/// Registers a call as in progress on a volume until dropped.
+struct CallGuard<'a>(&'a Volume, Option<Arc<IoSlot>>);
+
+impl Drop for CallGuard<'_> {
+    fn drop(&mut self) {
+        let Some(slot) = &self.1 else { return };
+        let mut calls = self.0.calls();
+        if let Some(at) = calls.iter().position(|(call, _)| Arc::ptr_eq(call, slot)) {
+            calls.swap_remove(at);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct VolumeState {
+    /// Uuid of the volume, or a temporary random one if its identity file has not been read yet.
+    id: Uuid,
+    id_known: bool,
+    online: Result<Arc<OnlineVolume>, String>,
+    /// Number of chunks when the volume went offline.
+    lost_chunks: u64,
+}
+
+/// State of an online volume. Results obtained from it are discarded once the volume goes offline.
+#[derive(Debug)]
+struct OnlineVolume {
+    dir: Mutex<VolumeDir>,
+    engine: FileEngine,
+}
+
+impl Volume {
+    /// Opens the engine in `dir`. Blocks while counting chunks.
+    ///
+    /// # Errors
+    /// An I/O error.
+    fn start(dir: VolumeDir, limits: VolumeLimits) -> Result<OnlineVolume, EngineError> {
+        let engine = FileEngine::open(dir.path(), limits.capacity, limits.reserve, limits.share)?;
+        Ok(OnlineVolume {
+            dir: Mutex::new(dir),
+            engine,
+        })
+    }
+
+    /// Opens the volume at `path`. If `dir` is an error or its chunks cannot be read, the volume
+    /// starts offline. Blocks.
+    #[must_use]
+    pub fn open(
+        path: PathBuf,
+        dir: Result<VolumeDir, VolumeDirError>,
+        limits: VolumeLimits,
+    ) -> Self {
+        let (id, id_known) = dir
+            .as_ref()
+            .map_or_else(|_| (Uuid::random(), false), |dir| (dir.volume_id(), true));
+        let opened = dir
+            .map_err(|error| error.to_string())
+            .and_then(|dir| Self::start(dir, limits).map_err(|error| error.to_string()));
+        if let Err(reason) = &opened {
+            tracing::error!(disk = %path.display(), reason, "cannot use a data directory; continuing with the others");
+        }
+        let state = VolumeState {
+            id,
+            id_known,
+            online: opened.map(Arc::new),
+            lost_chunks: 0,
+        };
+        let health = Mutex::new(VolumeHealth::new(state.online.is_ok(), Instant::now()));
+        let trouble = Notify::new();
+        let calls = Mutex::default();
+        Self {
+            path,
+            limits,
+            state: RwLock::new(state),
+            health,
+            io_error: trouble,
+            calls,
+            sync_latency: metrics::latency_histogram(),
+        }
+    }
+
+    fn state(&self) -> RwLockReadGuard<'_, VolumeState> {
+        self.state.read()
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, VolumeState> {
+        self.state.write()
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Vec<(Arc<IoSlot>, Instant)>> {
+        self.calls.lock()
+    }
+
+    fn offline_error(&self, reason: &str) -> EngineError {
+        EngineError::VolumeOffline {
+            path: self.path.clone(),
+            reason: reason.to_owned(),
+        }
+    }
+
+    fn online(&self) -> Result<Arc<OnlineVolume>, EngineError> {
+        self.state()
+            .online
+            .as_ref()
+            .map(Arc::clone)
+            .map_err(|reason| self.offline_error(reason))
+    }
+
+    /// Checks that the volume has been online continuously since `online` was obtained.
+    fn check_online(&self, online: &Arc<OnlineVolume>) -> Result<(), EngineError> {
+        match &self.state().online {
+            Ok(now) if Arc::ptr_eq(now, online) => Ok(()),
+            Ok(_) => Err(self.offline_error("it was offline during the operation")),
+            Err(reason) => Err(self.offline_error(reason)),
+        }
+    }
+
+    /// Registers the current thread's job as a call on this volume. Call this before checking the
+    /// volume state, so that [`Self::take_offline`] cannot miss the job.
+    fn enter(&self) -> CallGuard<'_> {
+        let slot = IoSlot::current();
+        self.calls()
+            .extend(slot.clone().map(|slot| (slot, Instant::now())));
+        CallGuard(self, slot)
+    }
+
+    /// Runs `work` on the volume. If the volume goes offline meanwhile, the waiting caller fails
+    /// immediately and the result is discarded, because no chunk report includes chunks written
+    /// after that point.
+    fn call<T>(
+        &self,
+        online: &Arc<OnlineVolume>,
+        work: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        let _call = self.enter();
+        self.check_online(online)?;
+        let done = self.record_result(work());
+        self.check_online(online)?;
+        done
+    }
+
+    /// Returns the uuid of the volume, or a temporary one if its identity file has not been read
+    /// yet.
+    #[must_use]
+    pub fn id(&self) -> Uuid {
+        self.state().id
+    }
+
+    /// Returns the path of the data directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Latency of making a chunk durable, in seconds.
+    #[must_use]
+    pub fn sync_latency(&self) -> &Histogram {
+        &self.sync_latency
+    }
+
+    /// Returns the reason that the volume is offline, or `None` if it is online.
+    #[must_use]
+    pub fn offline_reason(&self) -> Option<String> {
+        self.state().online.as_ref().err().cloned()
+    }
+
+    /// Returns the number of chunks that the volume had when it went offline.
+    #[must_use]
+    pub fn lost_chunks(&self) -> u64 {
+        self.state().lost_chunks
+    }
+
+    /// Runs `work` on the engine of this volume and records I/O errors.
+    ///
+    /// # Errors
+    /// The error of `work`, or [`EngineError::VolumeOffline`].
+    pub fn with_engine<T>(
+        &self,
+        work: impl FnOnce(&FileEngine) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        let online = self.online()?;
+        self.call(&online, || work(&online.engine))
+    }
+
+    /// Counts an I/O error in `result` against the volume's health.
+    fn record_result<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+        if result.as_ref().is_err_and(EngineError::is_disk_error) {
+            self.health().record_error(Instant::now());
+            self.io_error.notify_one();
+        }
+        result
+    }
+
+    fn health(&self) -> MutexGuard<'_, VolumeHealth> {
+        self.health.lock()
+    }
+
+    /// Waits for the next I/O error on this volume.
+    pub async fn wait_for_io_error(&self) {
+        self.io_error.notified().await;
+    }
+
+    /// Starts writing a chunk.
+    ///
+    /// # Errors
+    /// See [`crate::engine::ChunkEngine::begin`].
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        info: ChunkInfo,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        let online = self.online()?;
+        let inner = self.call(&online, || online.engine.begin(info))?;
+        Ok(Box::new(MonitoredHandle::new(inner, self, online)))
+    }
+
+    /// Opens a chunk.
+    ///
+    /// # Errors
+    /// See [`crate::engine::ChunkEngine::open`].
+    pub(super) fn open_chunk(
+        self: &Arc<Self>,
+        id: dfs_common::ChunkId,
+    ) -> Result<Arc<dyn StoredChunk>, EngineError> {
+        let online = self.online()?;
+        let inner = self.call(&online, || online.engine.open(id))?;
+        Ok(Arc::new(MonitoredHandle::new(inner, self, online)))
+    }
+
+    /// Probes the health of the volume, whether online or offline. If `write` is set, includes a
+    /// write test. Blocks.
+    ///
+    /// # Errors
+    /// See [`ProbeError`].
+    pub fn probe(&self, node: Uuid, write: bool) -> Result<(), ProbeError> {
+        match self.online() {
+            Ok(online) => {
+                // Checked first, because a full disk passes the other tests. Taking this volume
+                // offline lets the node list the chunks of the others.
+                if let Some(reason) = online.engine.unreadable() {
+                    return Err(ProbeError::Permanent(reason.to_owned()));
+                }
+                // Avoid the `dir` mutex: a probe of a hung disk would hold it indefinitely.
+                dir::probe(&self.path, self.id(), write)?;
+                match online.engine.is_root_unchanged() {
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(ProbeError::Permanent(
+                        "its chunk directory was removed or replaced".into(),
+                    )),
+                    Err(error) => Err(ProbeError::classify(&error)),
+                }
+            }
+            // Verify the identity of an offline volume before writing to it. The write test must
+            // pass too, because bringing the volume online writes, and each failed attempt delays
+            // the next.
+            Err(_) => match self.check_identity(node)? {
+                Some(volume) => dir::probe(&self.path, volume, write),
+                None => Ok(()),
+            },
+        }
+    }
+
+    /// Checks that the directory still contains this volume. Returns its uuid, if it has one.
+    fn check_identity(&self, node: Uuid) -> Result<Option<Uuid>, ProbeError> {
+        let identity =
+            dir::identify(&self.path).map_err(|error| ProbeError::Transient(error.to_string()))?;
+        let Some(identity) = identity else {
+            let text = "it is empty: restart the node to use it as a new disk";
+            return Err(ProbeError::Permanent(text.into()));
+        };
+        let state = self.state();
+        let is_same =
+            identity.uuid == node && (!state.id_known || identity.volume_id == Some(state.id));
+        if is_same {
+            Ok(identity.volume_id)
+        } else {
+            Err(ProbeError::Permanent(
+                "a different disk is mounted in its place".into(),
+            ))
+        }
+    }
+
+    /// Returns whether chunk directories were found externally removed since the last call.
+    pub fn take_dirs_removed(&self) -> bool {
+        self.online()
+            .is_ok_and(|online| online.engine.take_dirs_removed())
+    }
+
+    /// Checks that the directory still contains this volume. Blocks.
+    ///
+    /// An unmounted disk leaves an empty mount point, where nothing may be written and no chunk may
+    /// be reported missing.
+    ///
+    /// # Errors
+    /// [`EngineError::VolumeOffline`] with the reason.
+    pub fn check_mounted(&self) -> Result<(), EngineError> {
+        let _call = self.enter();
+        self.online()?;
+        match dir::probe(&self.path, self.id(), false) {
+            Ok(()) | Err(ProbeError::Full | ProbeError::Inconclusive) => Ok(()),
+            Err(ProbeError::Permanent(reason) | ProbeError::Transient(reason)) => {
+                Err(self.offline_error(&reason))
+            }
+        }
+    }
+
+    /// Evaluates a probe result and returns the action to take. A successful probe counts as failed
+    /// while a call is hung.
+    pub fn evaluate_probe(&self, probed: Result<(), ProbeError>) -> Option<HealthAction> {
+        self.evaluate_probe_at(probed, Instant::now())
+    }
+
+    fn evaluate_probe_at(
+        &self,
+        probed: Result<(), ProbeError>,
+        now: Instant,
+    ) -> Option<HealthAction> {
+        // A job may have waited for another volume before this one. While it uses several volumes
+        // at once, progress on any of them counts, but it soon waits only for the hung one.
+        let idle = |slot: &IoSlot, since: Instant| {
+            now.saturating_duration_since(slot.last_progress().max(since))
+        };
+        let hangs = self
+            .calls()
+            .iter()
+            .any(|(slot, since)| idle(slot, *since) >= HUNG_CALL_TIMEOUT);
+        let probed = match probed {
+            Ok(()) if hangs => Err(ProbeError::Permanent(format!(
+                "part of it has not responded for {} s",
+                HUNG_CALL_TIMEOUT.as_secs()
+            ))),
+            probed => probed,
+        };
+        self.health().evaluate_probe(probed, now)
+    }
+
+    /// Records a failed attempt to bring the volume online.
+    pub fn record_failed_recovery(&self) {
+        self.health().record_failed_recovery(Instant::now());
+    }
+
+    /// Takes the volume offline. Its chunks are no longer found, and calls in progress are
+    /// abandoned.
+    pub fn take_offline(&self, reason: &str) {
+        let mut state = self.state_mut();
+        if let Ok(online) = &state.online {
+            state.lost_chunks = online.engine.counts().0;
+            state.online = Err(reason.to_owned());
+        }
+        drop(state);
+        self.calls().drain(..).for_each(|(slot, _)| slot.abandon());
+    }
+
+    /// Brings the volume online for the node with uuid `node`. Blocks while counting chunks.
+    ///
+    /// # Errors
+    /// The volume is still unusable.
+    pub fn bring_online(
+        &self,
+        node: Uuid,
+        name: &str,
+        membership: Option<NodeMembership>,
+    ) -> Result<(), String> {
+        self.check_identity(node)
+            .map_err(|trouble| format!("{trouble:?}"))?;
+        let dir =
+            LockedDir::open(&self.path).and_then(|locked| locked.into_dir(node, name, membership));
+        let dir = dir.map_err(|error| match error {
+            // A hung call keeps the directory locked, which prevents a partially hung disk from
+            // flapping.
+            VolumeDirError::Locked { .. } => {
+                "an earlier call has not returned, or another process is using it".into()
+            }
+            error => error.to_string(),
+        })?;
+        let id = dir.volume_id();
+        let online = Self::start(dir, self.limits).map_err(|error| error.to_string())?;
+        let mut state = self.state_mut();
+        state.id = id;
+        state.id_known = true;
+        state.online = Ok(Arc::new(online));
+        Ok(())
+    }
+
+    /// Saves the membership that a registration returned, if the volume is online. Blocks.
+    ///
+    /// # Errors
+    /// The membership conflicts with the identity file, or the file cannot be written.
+    pub fn save_membership(&self, membership: NodeMembership) -> Result<(), VolumeDirError> {
+        let _call = self.enter();
+        let Ok(online) = self.online() else {
+            return Ok(());
+        };
+        let joined = online.dir.lock().save_membership(membership);
+        if let Err(VolumeDirError::Io { .. }) = joined {
+            self.io_error.notify_one();
+        }
+        joined
+    }
+
+    /// Saves the addresses of the metadata nodes, if the volume is online. Blocks.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), VolumeDirError> {
+        let _call = self.enter();
+        // The addresses are only a hint, and the volume monitor handles missing disks.
+        if self.check_mounted().is_err() {
+            return Ok(());
+        }
+        dir::save_meta_addresses(&self.path, addresses)
+    }
+}
+
+/// A chunk writer or open chunk whose I/O errors count against its volume.
+struct MonitoredHandle<T: Send + 'static> {
+    /// `None` only after `finish` or during drop.
+    inner: Option<T>,
+    volume: Arc<Volume>,
+    online: Arc<OnlineVolume>,
+}
+
+impl<T: Send + 'static> MonitoredHandle<T> {
+    fn new(inner: T, volume: &Arc<Volume>, online: Arc<OnlineVolume>) -> Self {
+        Self {
+            inner: Some(inner),
+            volume: volume.clone(),
+            online,
+        }
+    }
+}
+
+impl<T: Send + 'static> Drop for MonitoredHandle<T> {
+    /// Dropping `inner` is disk I/O: closing a deleted file frees its blocks.
+    fn drop(&mut self) {
+        // Declared first, so that it is dropped after `inner`.
+        let call = self.volume.enter();
+        let Some(inner) = self.inner.take() else {
+            return;
+        };
+        // The disk may hang. A pool job is abandoned when the volume goes offline, but not if it is
+        // already offline. A runtime thread must never block.
+        let must_not_wait = call.1.is_none() || self.volume.check_online(&self.online).is_err();
+        if must_not_wait && Handle::try_current().is_ok() {
+            drop(sim_hooks::spawn_blocking(move || drop(inner)));
+        }
+    }
+}
+
+const PRESENT: &str = "present until dropped or finished";
+
+impl ChunkWriter for MonitoredHandle<Box<dyn ChunkWriter>> {
+    fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
+        let Self {
+            inner,
+            volume,
+            online,
+        } = self;
+        volume.call(online, || inner.as_mut().expect(PRESENT).append(pieces))
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<WriteOutcome, EngineError> {
+        let Self {
+            inner,
+            volume,
+            online,
+        } = &mut *self;
+        // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
+        // write.
+        let began = Instant::now();
+        let finished = volume.call(online, || inner.take().expect(PRESENT).finish())?;
+        volume.sync_latency.observe(began.elapsed().as_secs_f64());
+        Ok(finished)
+    }
+}
+
+impl StoredChunk for MonitoredHandle<Arc<dyn StoredChunk>> {
+    fn info(&self) -> &ChunkInfo {
+        self.inner.as_ref().expect(PRESENT).info()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
+        self.volume.call(&self.online, || {
+            self.inner.as_ref().expect(PRESENT).read_at(buffer, offset)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use dfs_common::ChunkId;
+
+    use super::*;
+    use crate::{io_pool::IoPool, volume::node_dirs::NodeDirs};
+
+    #[tokio::test]
+    async fn call_that_makes_progress_is_not_hung() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let volume = Arc::new(Volume::open(
+            path,
+            opened,
+            VolumeLimits {
+                share: 1,
+                ..VolumeLimits::default()
+            },
+        ));
+        let chunks = dir.path().join("chunks/00/00");
+        fs::create_dir_all(&chunks).expect("mkdir");
+        fs::write(chunks.join(format!("{}.chunk", "00".repeat(32))), "damaged").expect("writes");
+        let listed = volume.clone();
+        let work = move || {
+            let evaluate_probe = |now| {
+                [
+                    listed.evaluate_probe_at(Ok(()), now),
+                    listed.evaluate_probe_at(Ok(()), now),
+                ]
+            };
+            listed.with_engine(|engine| {
+                let late = Instant::now() + HUNG_CALL_TIMEOUT;
+                assert_eq!(engine.list(None, 10)?.damaged.len(), 1, "a file was opened");
+                assert_eq!(
+                    evaluate_probe(late),
+                    [None, None],
+                    "the call has made progress since"
+                );
+                assert!(matches!(
+                    evaluate_probe(Instant::now() + HUNG_CALL_TIMEOUT),
+                    [None, Some(HealthAction::TakeOffline(_))]
+                ));
+                Ok(())
+            })
+        };
+        IoPool::new(1)
+            .run(work)
+            .await
+            .expect("no panic")
+            .expect("lists");
+    }
+
+    #[tokio::test]
+    async fn hung_call_takes_volume_offline_despite_good_probes() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let NodeDirs { uuid, dirs, .. } =
+            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let (path, opened) = dirs.into_iter().next().expect("one");
+        let volume = Arc::new(Volume::open(
+            path,
+            opened,
+            VolumeLimits {
+                share: 1,
+                ..VolumeLimits::default()
+            },
+        ));
+        let (begun, begins) = tokio::sync::oneshot::channel();
+        let (release, hangs) = std::sync::mpsc::channel::<()>();
+        let pool = IoPool::new(1);
+        let called = volume.clone();
+        let call = tokio::spawn(async move {
+            let hang = move || {
+                called.with_engine(|_| {
+                    begun.send(()).expect("the receiver is alive");
+                    hangs.recv().expect_err("released by the end of the test");
+                    Ok(())
+                })
+            };
+            pool.run(hang).await
+        });
+        begins.await.expect("the call started");
+        let later = Instant::now() + HUNG_CALL_TIMEOUT;
+        assert_eq!(
+            (volume.evaluate_probe(Ok(())), volume.evaluate_probe(Ok(()))),
+            (None, None),
+            "the call may just be slow"
+        );
+        assert_eq!(volume.evaluate_probe_at(Ok(()), later), None);
+        let Some(HealthAction::TakeOffline(reason)) = volume.evaluate_probe_at(Ok(()), later)
+        else {
+            panic!("the hung call must take the volume offline")
+        };
+        volume.take_offline(&reason);
+        call.await
+            .expect("no panic")
+            .expect_err("the call was abandoned");
+        let refused = volume
+            .bring_online(uuid, "storage-1", None)
+            .expect_err("the call is still hung");
+        assert!(refused.contains("has not returned"), "{refused}");
+        drop(release);
+    }
+
+    #[test]
+    fn deleted_chunk_is_not_closed_on_runtime_thread() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let (path, opened) = NodeDirs::open(&[dir.path().to_owned()], "storage-1")
+            .expect("opens")
+            .dirs
+            .remove(0);
+        let volume = Arc::new(Volume::open(
+            path,
+            opened,
+            VolumeLimits {
+                share: 1,
+                ..VolumeLimits::default()
+            },
+        ));
+        let info = ChunkInfo::of(ChunkId([1; 32]), b"x");
+        let mut writer = volume.begin(info.clone()).expect("begins");
+        writer.append(&[Bytes::from_static(b"x")]).expect("appends");
+        writer.finish().expect("finishes");
+        let chunk = volume.open_chunk(info.id).expect("opens");
+        assert!(
+            volume
+                .with_engine(|engine| engine.delete(info.id))
+                .expect("deletes")
+        );
+        let is_open = || {
+            let mut files = fs::read_dir("/proc/self/fd").expect("list").flatten();
+            let name = info.id.to_string();
+            files.any(|fd| {
+                fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains(&name))
+            })
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .build()
+            .expect("builds");
+        runtime.block_on(async {
+            // The only blocking thread is busy, so the file stays open unless this thread closes
+            // it.
+            let (release, busy) = std::sync::mpsc::channel::<()>();
+            let online = tokio::task::spawn_blocking(move || busy.recv());
+            drop(chunk);
+            assert!(is_open());
+            release.send(()).expect("the receiver is alive");
+            online.await.expect("no panic").expect("released");
+            tokio::task::spawn_blocking(|| ())
+                .await
+                .expect("runs after the close");
+            assert!(!is_open());
+        });
+    }
+
+    #[test]
+    fn offline_volume_must_pass_write_probe() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let NodeDirs { uuid, dirs, .. } =
+            NodeDirs::open(&[dir.path().to_owned()], "storage-1").expect("opens");
+        let (path, opened) = dirs.into_iter().next().expect("one");
+        let volume = Volume::open(
+            path,
+            opened,
+            VolumeLimits {
+                share: 1,
+                ..VolumeLimits::default()
+            },
+        );
+        volume.take_offline("read-only");
+        assert_eq!(volume.probe(uuid, true), Ok(()));
+        // A directory at the path of the probe file makes the write test fail.
+        let probe = dir.path().join("PROBE");
+        fs::remove_file(&probe).expect("the probe file exists");
+        fs::create_dir(&probe).expect("mkdir");
+        assert!(volume.probe(uuid, true).is_err());
+    }
+}

@@ -1,0 +1,287 @@
+//! The health state machine of a volume. Pure: the caller passes the time.
+//!
+//! ```text
+//!            missing, replaced or read-only in two consecutive probes
+//!   Online ──every probe fails for TOLERANCE ─────────────────────────► Offline
+//!     ▲      errors in BAD_WINDOWS windows although probes succeed        │
+//!     └───────── probes succeed for STEADY, after the hold-down ──────────┘
+//! ```
+//!
+//! A loose cable, a path failover or a full queue cause transient errors, so a single error is
+//! tolerated. Permanent conditions are acted on sooner. The hold-down time doubles each time the
+//! volume fails.
+
+use std::{collections::VecDeque, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::volume::dir::ProbeError;
+
+/// Consecutive probes that must report a permanent failure.
+const PERMANENT_PROBES: u32 = 2;
+/// How long all probes must fail. Longer than a path failover and than the disk faults that the
+/// simulation injects.
+const TOLERANCE: Duration = Duration::from_secs(10);
+/// Minimum number of failed probes during `TOLERANCE`.
+const FAILED_PROBES: u32 = 5;
+/// Errors are counted in windows of this length.
+const WINDOW: Duration = Duration::from_secs(10);
+/// A volume with errors in this many of the last `WINDOWS` windows (half of five minutes) goes
+/// offline even if its probes succeed.
+const BAD_WINDOWS: usize = 15;
+const WINDOWS: u32 = 30;
+/// How long probes must succeed before a volume comes back online.
+const STEADY: Duration = Duration::from_secs(5);
+/// Minimum and maximum hold-down time of an offline volume. It doubles with each failure.
+const HOLD_DOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+/// The hold-down time is reset after the volume has been online for this long.
+const HOLD_DOWN_RESET: Duration = Duration::from_secs(24 * 3600);
+
+/// A state change that the caller must apply to a volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HealthAction {
+    /// Take the volume offline, for the given reason.
+    TakeOffline(String),
+    /// Bring the volume online.
+    BringOnline,
+}
+
+/// Recent probe results and errors of a volume.
+#[derive(Debug)]
+pub(super) struct VolumeHealth {
+    online: bool,
+    since: Instant,
+    hold_down: Duration,
+    /// Start of the current run of successful probes.
+    healthy_since: Option<Instant>,
+    failing_since: Option<Instant>,
+    failed_probes: u32,
+    permanent_probes: u32,
+    windows: VecDeque<Instant>,
+}
+
+impl VolumeHealth {
+    pub(super) fn new(online: bool, now: Instant) -> Self {
+        Self {
+            online,
+            since: now,
+            hold_down: HOLD_DOWN.0,
+            healthy_since: None,
+            failing_since: None,
+            failed_probes: 0,
+            permanent_probes: 0,
+            windows: VecDeque::new(),
+        }
+    }
+
+    /// Records an I/O error outside of a probe.
+    pub(super) fn record_error(&mut self, now: Instant) {
+        if self
+            .windows
+            .back()
+            .is_none_or(|start| now.saturating_duration_since(*start) >= WINDOW)
+        {
+            self.windows.push_back(now);
+        }
+        while self
+            .windows
+            .front()
+            .is_some_and(|start| now.saturating_duration_since(*start) > WINDOW * WINDOWS)
+        {
+            self.windows.pop_front();
+        }
+    }
+
+    /// Evaluates a probe result. Each action is returned only once, so the caller must apply it
+    /// before the next probe.
+    pub(super) fn evaluate_probe(
+        &mut self,
+        probed: Result<(), ProbeError>,
+        now: Instant,
+    ) -> Option<HealthAction> {
+        match probed {
+            Ok(()) | Err(ProbeError::Full) => self.on_success(now),
+            Err(ProbeError::Inconclusive) => None,
+            Err(ProbeError::Permanent(reason)) => {
+                self.permanent_probes += 1;
+                self.on_failure(now, reason)
+            }
+            Err(ProbeError::Transient(reason)) => {
+                self.permanent_probes = 0;
+                self.on_failure(now, reason)
+            }
+        }
+    }
+
+    fn on_success(&mut self, now: Instant) -> Option<HealthAction> {
+        self.failing_since = None;
+        self.failed_probes = 0;
+        self.permanent_probes = 0;
+        let healthy_since = *self.healthy_since.get_or_insert(now);
+        if self.online {
+            if now.saturating_duration_since(self.since) >= HOLD_DOWN_RESET {
+                self.hold_down = HOLD_DOWN.0;
+            }
+            let too_many = self.windows.len() >= BAD_WINDOWS;
+            return too_many.then(|| self.go_offline(now, "it keeps returning I/O errors".into()));
+        }
+        let is_steady = now.saturating_duration_since(healthy_since) >= STEADY;
+        let is_held = now.saturating_duration_since(self.since) < self.hold_down;
+        (is_steady && !is_held).then(|| {
+            (self.online, self.since, self.hold_down) =
+                (true, now, (self.hold_down * 2).min(HOLD_DOWN.1));
+            HealthAction::BringOnline
+        })
+    }
+
+    fn on_failure(&mut self, now: Instant, reason: String) -> Option<HealthAction> {
+        self.healthy_since = None;
+        self.failed_probes += 1;
+        let failing_since = *self.failing_since.get_or_insert(now);
+        if !self.online {
+            return None;
+        }
+        let lasted = now.saturating_duration_since(failing_since) >= TOLERANCE
+            && self.failed_probes >= FAILED_PROBES;
+        (self.permanent_probes >= PERMANENT_PROBES || lasted).then(|| self.go_offline(now, reason))
+    }
+
+    fn go_offline(&mut self, now: Instant, reason: String) -> HealthAction {
+        self.online = false;
+        self.since = now;
+        self.healthy_since = None;
+        self.windows.clear();
+        HealthAction::TakeOffline(reason)
+    }
+
+    /// Records a failed attempt to bring the volume online.
+    pub(super) fn record_failed_recovery(&mut self, now: Instant) {
+        self.online = false;
+        self.since = now;
+        self.healthy_since = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn error() -> Result<(), ProbeError> {
+        Err(ProbeError::Transient("EIO".into()))
+    }
+
+    fn gone() -> Result<(), ProbeError> {
+        Err(ProbeError::Permanent("read-only".into()))
+    }
+
+    #[test]
+    fn only_persistent_errors_take_volume_offline() {
+        let start = Instant::now();
+        let mut health = VolumeHealth::new(true, start);
+        for second in 0..9 {
+            health.record_error(start + SECOND * second);
+            assert_eq!(
+                health.evaluate_probe(error(), start + SECOND * second),
+                None
+            );
+        }
+        assert_eq!(
+            health.evaluate_probe(Ok(()), start + SECOND * 9),
+            None,
+            "the error was transient"
+        );
+        let again = start + SECOND * 20;
+        let actions: Vec<_> = (0..12)
+            .map(|second| health.evaluate_probe(error(), again + SECOND * second))
+            .collect();
+        assert_eq!(actions.iter().position(Option::is_some), Some(10));
+        assert_eq!(actions[10], Some(HealthAction::TakeOffline("EIO".into())));
+        assert_eq!(actions[11], None, "once");
+    }
+
+    #[test]
+    fn few_failed_probes_are_tolerated() {
+        let start = Instant::now();
+        let mut health = VolumeHealth::new(true, start);
+        for n in 0..FAILED_PROBES - 1 {
+            assert_eq!(
+                health.evaluate_probe(error(), start + SECOND * 60 * n),
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn permanent_error_needs_two_probes_and_full_disk_is_healthy() {
+        let start = Instant::now();
+        let mut health = VolumeHealth::new(true, start);
+        assert_eq!(health.evaluate_probe(gone(), start), None);
+        assert_eq!(
+            health.evaluate_probe(gone(), start + SECOND),
+            Some(HealthAction::TakeOffline("read-only".into()))
+        );
+        let mut health = VolumeHealth::new(true, start);
+        for second in 0..100 {
+            assert_eq!(
+                health.evaluate_probe(Err(ProbeError::Full), start + SECOND * second),
+                None
+            );
+            assert_eq!(
+                health.evaluate_probe(Err(ProbeError::Inconclusive), start + SECOND * second),
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn hold_down_doubles_with_each_failure() {
+        let start = Instant::now();
+        let mut health = VolumeHealth::new(true, start);
+        let mut now = start;
+        let mut outs = Vec::new();
+        for _ in 0..3 {
+            assert_eq!(health.evaluate_probe(gone(), now), None);
+            now += SECOND;
+            assert!(matches!(
+                health.evaluate_probe(gone(), now),
+                Some(HealthAction::TakeOffline(_))
+            ));
+            let out = now;
+            while health.evaluate_probe(Ok(()), now) != Some(HealthAction::BringOnline) {
+                now += SECOND;
+            }
+            outs.push((now - out).as_secs());
+            now += SECOND;
+        }
+        assert_eq!(outs, [5, 10, 20]);
+    }
+
+    #[test]
+    fn frequent_errors_take_volume_offline_despite_good_probes() {
+        let start = Instant::now();
+        let mut health = VolumeHealth::new(true, start);
+        let mut out = None;
+        for second in 0..400_u32 {
+            let now = start + SECOND * second;
+            if second % 10 == 0 {
+                health.record_error(now);
+            }
+            if health.evaluate_probe(Ok(()), now).is_some() {
+                out = Some(second);
+                break;
+            }
+        }
+        assert_eq!(out, Some(140));
+        // Occasional errors are tolerated.
+        let mut health = VolumeHealth::new(true, start);
+        for minute in 0..300_u32 {
+            health.record_error(start + SECOND * 60 * minute);
+            assert_eq!(
+                health.evaluate_probe(Ok(()), start + SECOND * 60 * minute),
+                None
+            );
+        }
+    }
+}

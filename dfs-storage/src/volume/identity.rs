@@ -1,0 +1,100 @@
+//! The identity of this node, as stored in the identity files of its volumes.
+
+use std::{io, sync::Arc};
+
+use dfs_common::{
+    Uuid, atomic_file,
+    failpoint::{self, Failpoint},
+};
+
+use crate::{
+    io_pool::IoPool,
+    volume::{
+        VolumeSet,
+        dir::{NodeMembership, VolumeDirError},
+    },
+};
+
+/// The identity of a node and the volumes that store it.
+#[derive(Debug)]
+pub struct NodeIdentity {
+    uuid: Uuid,
+    membership: Option<NodeMembership>,
+    volumes: Arc<VolumeSet>,
+}
+
+impl NodeIdentity {
+    /// Wraps the identity that was read from `volumes`.
+    #[must_use]
+    pub fn new(uuid: Uuid, membership: Option<NodeMembership>, volumes: Arc<VolumeSet>) -> Self {
+        Self {
+            uuid,
+            membership,
+            volumes,
+        }
+    }
+
+    /// Returns the uuid of the node.
+    #[must_use]
+    pub fn uuid(&self) -> Uuid {
+        self.uuid
+    }
+
+    /// Returns the membership, if the node has registered before.
+    #[must_use]
+    pub fn membership(&self) -> Option<NodeMembership> {
+        self.membership
+    }
+
+    /// Saves the membership that a registration returned on every online volume. At least one must
+    /// succeed; the others are updated when they come back online.
+    ///
+    /// # Errors
+    /// The membership conflicts with an identity file, or no identity file can be written.
+    pub async fn save_membership(
+        &mut self,
+        membership: NodeMembership,
+        pool: &IoPool,
+    ) -> Result<(), VolumeDirError> {
+        let mut failure = None;
+        let mut any_saved = false;
+        for volume in self.volumes.iter() {
+            let joining = volume.clone();
+            let joined = pool
+                .run(move || joining.save_membership(membership))
+                .await
+                .unwrap_or_else(|error| {
+                    // The disk hung and the volume was taken offline.
+                    let source = io::Error::other(error);
+                    Err(VolumeDirError::Io {
+                        action: "stamp",
+                        path: volume.path().into(),
+                        source,
+                    })
+                });
+            match joined {
+                Ok(()) => {
+                    any_saved |= volume.offline_reason().is_none();
+                    failpoint::hit(Failpoint::VolumeIdentityWritten);
+                }
+                Err(error @ VolumeDirError::Io { .. }) => {
+                    tracing::warn!(%error, "cannot write an identity file");
+                    // Prefer a disk-full error: the caller retries it, because space may become
+                    // available.
+                    let is_full = matches!(&error, VolumeDirError::Io { source, .. } if atomic_file::is_full(source));
+                    if failure.is_none() || is_full {
+                        failure = Some(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        match failure {
+            Some(error) if !any_saved => Err(error),
+            _ => {
+                self.membership = Some(membership);
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,643 @@
+//! Opens all data directories of a node at startup and checks that they belong together.
+//!
+//! Every identity file contains the uuid of the node and the uuid of its volume. A new directory is
+//! added to the node. Startup fails if a directory belongs to another node or cluster, is a copy of
+//! another directory, or is locked, because data would be mixed up. A directory that is corrupt,
+//! hung, unreadable, unwritable or not mounted only takes its own volume offline, provided that
+//! another directory identifies the node.
+//!
+//! An empty mount point must not be mistaken for a new disk, so every identity file records the
+//! mount points of all volumes. If no disk is mounted, or a disk is new, `/etc/fstab` is consulted.
+
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use dfs_common::{Uuid, mount_table};
+
+use crate::{
+    parallel,
+    volume::dir::{
+        LockedDir, MountPoints, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity,
+        load_meta_addresses,
+    },
+};
+
+/// The opened data directories of a node.
+#[derive(Debug)]
+pub struct NodeDirs {
+    /// The uuid of the node.
+    pub uuid: Uuid,
+    /// The membership, if the node has registered before.
+    pub membership: Option<NodeMembership>,
+    /// The directories in configured order, each with the result of opening it.
+    pub dirs: Vec<(PathBuf, Result<VolumeDir, VolumeDirError>)>,
+}
+
+impl NodeDirs {
+    /// Returns the last known addresses of the metadata nodes.
+    #[must_use]
+    pub fn meta_addresses(&self) -> Vec<String> {
+        let usable = self.dirs.iter().filter(|(_, dir)| dir.is_ok());
+        usable
+            .map(|(path, _)| load_meta_addresses(path))
+            .find(|known| !known.is_empty())
+            .unwrap_or_default()
+    }
+
+    /// Opens the directories `paths`, creating and initializing new ones.
+    ///
+    /// # Errors
+    /// The directories conflict, or none of them can be used.
+    pub fn open(paths: &[PathBuf], name: &str) -> Result<Self, VolumeDirError> {
+        Self::open_on(&SystemMounts::read(), paths, name)
+    }
+
+    fn open_on(
+        system: &SystemMounts,
+        paths: &[PathBuf],
+        name: &str,
+    ) -> Result<Self, VolumeDirError> {
+        // An error that aborts startup does not need to wait for a hung disk either.
+        let is_useful = |state: &DirState| {
+            state
+                .locked
+                .as_ref()
+                .err()
+                .is_none_or(|error| !is_disk_failure(error))
+        };
+        let probed = parallel::map_with_timeout(
+            paths.to_vec(),
+            |path| DirState::probe(&path),
+            is_useful,
+            || 0,
+        );
+        let mut states: Vec<(PathBuf, DirState)> = paths
+            .iter()
+            .cloned()
+            .zip(probed.into_iter().zip(paths).map(DirState::or_hung))
+            .collect();
+        for (at, (path, state)) in states.iter().enumerate() {
+            if states[..at]
+                .iter()
+                .any(|(_, other)| other.canonical == state.canonical)
+            {
+                return Err(VolumeDirError::Duplicate { path: path.clone() });
+            }
+        }
+        let mounts = check_mount_points(system, &mut states);
+        let mut locked_dirs: Vec<_> = states
+            .into_iter()
+            .map(|(path, state)| (path, state.locked))
+            .collect();
+        if let Some(at) = locked_dirs
+            .iter()
+            .position(|(_, c)| c.as_ref().is_err_and(|error| !is_disk_failure(error)))
+        {
+            return Err(locked_dirs
+                .swap_remove(at)
+                .1
+                .expect_err("position found an error"));
+        }
+        locked_dirs
+            .iter_mut()
+            .filter_map(|(_, locked)| locked.as_mut().ok())
+            .for_each(|locked| locked.mounts = mounts.clone());
+        let Some((uuid, membership)) = common_identity(&locked_dirs)? else {
+            return Self::new_node(locked_dirs, name);
+        };
+        let owner = name.to_owned();
+        let identity = move |(_, locked): (PathBuf, Result<LockedDir, VolumeDirError>)| {
+            locked?.into_dir(uuid, &owner, membership)
+        };
+        let identified = parallel::map_with_timeout(locked_dirs, identity, Result::is_ok, || 0);
+        let dirs = paths
+            .iter()
+            .zip(identified)
+            .map(|(path, dir)| (path.clone(), dir.unwrap_or_else(|| Err(hung_error(path)))));
+        Self {
+            uuid,
+            membership,
+            dirs: dirs.collect(),
+        }
+        .require_usable_dir()
+    }
+
+    /// Creates a new node identity. Fails if any directory is unreadable, because that directory
+    /// might contain an existing identity.
+    fn new_node(
+        locked_dirs: Vec<(PathBuf, Result<LockedDir, VolumeDirError>)>,
+        name: &str,
+    ) -> Result<Self, VolumeDirError> {
+        let uuid = Uuid::random();
+        let locked_dirs = locked_dirs
+            .into_iter()
+            .map(|(path, locked)| Ok((path, locked?)))
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut dirs = Vec::with_capacity(locked_dirs.len());
+        for (path, locked) in locked_dirs {
+            dirs.push((path, Ok(locked.into_dir(uuid, name, None)?)));
+        }
+        Ok(Self {
+            uuid,
+            membership: None,
+            dirs,
+        })
+    }
+
+    fn require_usable_dir(mut self) -> Result<Self, VolumeDirError> {
+        let works = self.dirs.iter().any(|(_, dir)| dir.is_ok());
+        match self.dirs.iter().position(|(_, dir)| dir.is_err()) {
+            Some(at) if !works => Err(self
+                .dirs
+                .swap_remove(at)
+                .1
+                .expect_err("position found an error")),
+            _ => Ok(self),
+        }
+    }
+}
+
+/// The configured and actual mount points of the machine.
+#[derive(Default)]
+struct SystemMounts {
+    /// Mount points listed in `/etc/fstab`.
+    configured: Vec<PathBuf>,
+    /// Mount points that are currently mounted.
+    mounted: Vec<PathBuf>,
+}
+
+impl SystemMounts {
+    fn read() -> Self {
+        let Ok(mounts) = mount_table::read() else {
+            return Self::default();
+        };
+        Self {
+            configured: mount_table::fstab_mount_points(),
+            mounted: mounts.into_iter().map(|mount| mount.path).collect(),
+        }
+    }
+
+    /// Returns the configured mount point above `path` that is not mounted. `now` is the mount
+    /// point of the file system that currently contains `path`.
+    fn missing_above(&self, path: &Path, canonical: &Path, now: Option<&Path>) -> Option<&PathBuf> {
+        let has_mount = |place: &Path| self.mounted.iter().any(|mounted| mounted == place);
+        self.configured
+            .iter()
+            .filter(|place| place.parent().is_some())
+            .find(|place| {
+                let is_above = path.starts_with(place) || canonical.starts_with(place);
+                let at = fs::canonicalize(place).unwrap_or_else(|_| place.to_path_buf());
+                // A file system mounted at or below `place` does not depend on one above it.
+                let is_needed = now.is_none_or(|now| at != now && at.starts_with(now));
+                is_above && is_needed && !has_mount(place) && !has_mount(&at)
+            })
+    }
+}
+
+/// The state of a data directory at startup.
+struct DirState {
+    locked: Result<LockedDir, VolumeDirError>,
+    /// The canonical path, or the configured path if it cannot be resolved.
+    canonical: PathBuf,
+    /// Mount point of its file system, if it can be determined.
+    mount: Option<PathBuf>,
+}
+
+impl DirState {
+    fn probe(path: &Path) -> Self {
+        let locked = LockedDir::create(path);
+        // If the path cannot be resolved, locking has failed too, with a better error message.
+        let canonical = fs::canonicalize(path).unwrap_or_else(|_| path.into());
+        let mount = mount_point(&canonical).ok();
+        Self {
+            locked,
+            canonical,
+            mount,
+        }
+    }
+
+    fn or_hung((state, path): (Option<Self>, &PathBuf)) -> Self {
+        state.unwrap_or_else(|| Self {
+            locked: Err(hung_error(path)),
+            canonical: path.clone(),
+            mount: None,
+        })
+    }
+}
+
+/// Returns the error for a hung disk.
+pub(crate) fn hung_error(path: &Path) -> VolumeDirError {
+    let source = io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
+    VolumeDirError::Io {
+        action: "open data directory",
+        path: path.into(),
+        source,
+    }
+}
+
+/// Returns the mount point of the file system that contains `path`.
+fn mount_point(path: &Path) -> io::Result<PathBuf> {
+    let device = fs::metadata(path)?.dev();
+    let mut top = path;
+    while let Some(above) = top.parent() {
+        if fs::metadata(above)?.dev() != device {
+            break;
+        }
+        top = above;
+    }
+    Ok(top.into())
+}
+
+/// Rejects new directories whose file system, according to the other identity files or
+/// `/etc/fstab`, is not mounted. Returns the mount points to write to the identity files.
+fn check_mount_points(system: &SystemMounts, states: &mut [(PathBuf, DirState)]) -> MountPoints {
+    let stamps = states
+        .iter()
+        .filter_map(|(_, state)| state.locked.as_ref().ok()?.identity.as_ref());
+    let known: MountPoints = stamps
+        .flat_map(|identity| identity.mounts.clone())
+        .collect();
+    let mut mounts = MountPoints::new();
+    for (path, state) in states {
+        let key = path.to_string_lossy().into_owned();
+        let was = known.get(&key).map(PathBuf::from);
+        // Mount points are often owned by root, so they are unwritable while nothing is mounted.
+        state.locked = std::mem::replace(&mut state.locked, Err(hung_error(path))).map_err(
+            |error| match error {
+                VolumeDirError::Io { source, .. }
+                    if source.kind() == io::ErrorKind::PermissionDenied =>
+                {
+                    VolumeDirError::PermissionDenied {
+                        path: path.clone(),
+                        source,
+                    }
+                }
+                error => error,
+            },
+        );
+        let is_new = match &state.locked {
+            Ok(locked) => locked.identity.is_none(),
+            Err(error) => matches!(error, VolumeDirError::PermissionDenied { .. }),
+        };
+        let is_missing = |was: &PathBuf| {
+            state
+                .mount
+                .as_ref()
+                .is_some_and(|now| now != was && was.starts_with(now))
+        };
+        let find_missing = || {
+            was.clone().filter(is_missing).or_else(|| {
+                system
+                    .missing_above(path, &state.canonical, state.mount.as_deref())
+                    .cloned()
+            })
+        };
+        let mount = match is_new.then(find_missing).flatten() {
+            Some(missing) => {
+                state.locked = Err(VolumeDirError::NotMounted {
+                    path: path.clone(),
+                    mount: missing.clone(),
+                });
+                Some(missing)
+            }
+            None => state.mount.clone().or(was),
+        };
+        mounts.extend(mount.map(|mount| (key, mount.to_string_lossy().into_owned())));
+    }
+    mounts
+}
+
+/// Returns the node identity on which all identity files agree, or `None` if there are none.
+fn common_identity(
+    locked_dirs: &[(PathBuf, Result<LockedDir, VolumeDirError>)],
+) -> Result<Option<(Uuid, Option<NodeMembership>)>, VolumeDirError> {
+    let identified: Vec<(&Path, &VolumeIdentity)> = locked_dirs
+        .iter()
+        .filter_map(|(path, locked)| {
+            Some((path.as_path(), locked.as_ref().ok()?.identity.as_ref()?))
+        })
+        .collect();
+    let Some((first, owner)) = identified.first() else {
+        return Ok(None);
+    };
+    let mut membership: Option<(NodeMembership, &Path)> = None;
+    for (at, (path, identity)) in identified.iter().enumerate() {
+        if identity.uuid != owner.uuid {
+            let ours = owner.name.clone();
+            let theirs = identity.name.clone();
+            return Err(VolumeDirError::OtherOwner {
+                path: path.into(),
+                other: first.into(),
+                ours,
+                theirs,
+            });
+        }
+        let twin = identified[..at].iter().find(|(_, other)| {
+            identity.volume_id.is_some() && other.volume_id == identity.volume_id
+        });
+        if let (Some((other, _)), Some(disk)) = (twin, identity.volume_id) {
+            return Err(VolumeDirError::Copied {
+                path: path.into(),
+                other: other.into(),
+                disk,
+            });
+        }
+        match (membership, identity.membership) {
+            (Some((known, other)), Some(new)) if known.cluster != new.cluster => {
+                let ours = known.cluster.to_string();
+                let theirs = new.cluster.to_string();
+                return Err(VolumeDirError::MixedClusters {
+                    path: path.into(),
+                    other: other.into(),
+                    ours,
+                    theirs,
+                });
+            }
+            (Some((known, _)), Some(new)) if known.epoch == new.epoch && known.node != new.node => {
+                return Err(VolumeDirError::OtherNode {
+                    path: path.into(),
+                    ours: new.node,
+                    theirs: known.node,
+                });
+            }
+            // A volume that was offline during a restore has the old node id. Its identity file is
+            // rewritten.
+            (Some((known, _)), Some(new)) if known.epoch >= new.epoch => {}
+            (_, Some(new)) => membership = Some((new, path)),
+            (_, None) => {}
+        }
+    }
+    Ok(Some((
+        owner.uuid,
+        membership.map(|(membership, _)| membership),
+    )))
+}
+
+/// Returns whether `error` is a disk failure rather than an identity conflict.
+fn is_disk_failure(error: &VolumeDirError) -> bool {
+    matches!(
+        error,
+        VolumeDirError::Io { .. }
+            | VolumeDirError::PermissionDenied { .. }
+            | VolumeDirError::Damaged { .. }
+            | VolumeDirError::NotMounted { .. }
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_common::{ClusterId, NodeId};
+
+    use super::*;
+
+    const MEMBER: NodeMembership = NodeMembership {
+        cluster: ClusterId([1; 16]),
+        node: NodeId(4),
+        epoch: 0,
+    };
+
+    fn open(paths: &[PathBuf]) -> Result<NodeDirs, VolumeDirError> {
+        NodeDirs::open(paths, "storage-1")
+    }
+
+    fn joined(paths: &[PathBuf], membership: NodeMembership) -> NodeDirs {
+        let mut dirs = open(paths).expect("opens");
+        for (_, dir) in &mut dirs.dirs {
+            dir.as_mut()
+                .expect("works")
+                .save_membership(membership)
+                .expect("joins");
+        }
+        dirs
+    }
+
+    #[test]
+    fn added_directory_inherits_node_identity() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let [a, b, c] = ["a", "b", "c"].map(|name| tmp.path().join(name));
+        let dirs = joined(&[a.clone(), b.clone()], MEMBER);
+        let ids: Vec<Uuid> = dirs
+            .dirs
+            .iter()
+            .map(|(_, dir)| dir.as_ref().expect("works").volume_id())
+            .collect();
+        assert_ne!(ids[0], ids[1]);
+        let uuid = dirs.uuid;
+        drop(dirs);
+        let dirs = open(&[c.clone(), b.clone(), a.clone()]).expect("opens");
+        assert_eq!((dirs.uuid, dirs.membership), (uuid, Some(MEMBER)));
+        assert_eq!(dirs.dirs[2].1.as_ref().expect("works").volume_id(), ids[0]);
+        assert_eq!(
+            dirs.dirs[0].1.as_ref().expect("works").membership(),
+            Some(MEMBER)
+        );
+        drop(dirs);
+        // This directory alone identifies the node.
+        assert_eq!(open(&[c]).expect("opens").uuid, uuid);
+        assert!(matches!(
+            open(&[a.clone(), a.join("../a")]),
+            Err(VolumeDirError::Duplicate { .. })
+        ));
+    }
+
+    #[test]
+    fn empty_mount_point_is_not_a_new_disk() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let [a, b] = ["a", "b"].map(|name| tmp.path().join(name));
+        drop(joined(&[a.clone(), b.clone()], MEMBER));
+        // Pretend that the second directory was on a disk mounted at its path.
+        let identity = a.join("IDENTITY");
+        let text = fs::read_to_string(&identity).expect("read");
+        let here = mount_point(tmp.path()).expect("stat").display().to_string();
+        let own = format!("{:?}", b.display().to_string());
+        let moved = text.replace(&format!("{own} = {here:?}"), &format!("{own} = {own}"));
+        assert_ne!(text, moved);
+        fs::write(&identity, moved).expect("write");
+        fs::remove_dir_all(&b).expect("remove");
+        for _ in 0..2 {
+            let dirs = open(&[a.clone(), b.clone()]).expect("opens");
+            assert!(
+                matches!(dirs.dirs[1].1, Err(VolumeDirError::NotMounted { .. })),
+                "{dirs:?}"
+            );
+            assert!(dirs.dirs[0].1.is_ok() && !b.join("IDENTITY").exists());
+        }
+        // Starting once without the directory drops its recorded mount point.
+        drop(open(std::slice::from_ref(&a)).expect("opens"));
+        assert!(open(&[a, b]).expect("opens").dirs[1].1.is_ok());
+    }
+
+    #[test]
+    fn no_new_identity_when_all_disks_are_unmounted() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let paths = ["a", "b"].map(|name| tmp.path().join(name).join("dfs"));
+        let planned: Vec<PathBuf> = ["/".into(), tmp.path().join("a"), tmp.path().join("b")].into();
+        let start = |mounted: &[PathBuf]| {
+            let system = SystemMounts {
+                configured: planned.clone(),
+                mounted: mounted.to_vec(),
+            };
+            NodeDirs::open_on(&system, &paths, "storage-1")
+        };
+        let error = start(&[]).expect_err("no disk is mounted");
+        assert!(
+            matches!(error, VolumeDirError::NotMounted { .. }),
+            "{error}"
+        );
+        assert!(
+            paths.iter().all(|path| !path.join("IDENTITY").exists()),
+            "no identity file is written"
+        );
+        let uuid = start(&planned).expect("opens").uuid;
+        fs::remove_file(paths[1].join("IDENTITY")).expect("remove");
+        let dirs = start(&planned[..2]).expect("opens");
+        assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_ok());
+        assert!(
+            matches!(dirs.dirs[1].1, Err(VolumeDirError::NotMounted { .. })),
+            "{dirs:?}"
+        );
+
+        let system = SystemMounts {
+            configured: vec!["/media/all".into()],
+            mounted: vec![],
+        };
+        let missing = |now: &str| {
+            let path = Path::new("/media/all/disk/dfs");
+            system
+                .missing_above(path, path, Some(Path::new(now)))
+                .is_some()
+        };
+        assert!(missing("/") && missing("/media"));
+        assert!(
+            !missing("/media/all/disk"),
+            "a separate file system does not depend on the one above it"
+        );
+    }
+
+    #[test]
+    fn unwritable_mount_point_is_detected() {
+        let path = PathBuf::from("/disk2");
+        let find = |mounted: &[PathBuf]| {
+            let source = io::ErrorKind::PermissionDenied.into();
+            let locked = Err(VolumeDirError::Io {
+                action: "lock data directory",
+                path: path.clone(),
+                source,
+            });
+            let system = SystemMounts {
+                configured: vec![path.clone()],
+                mounted: mounted.to_vec(),
+            };
+            let mount = Some(mounted.first().cloned().unwrap_or_else(|| "/".into()));
+            let mut states = [(
+                path.clone(),
+                DirState {
+                    locked,
+                    canonical: path.clone(),
+                    mount,
+                },
+            )];
+            check_mount_points(&system, &mut states);
+            let [(_, state)] = states;
+            state.locked.expect_err("the directory is unusable")
+        };
+        let missing = find(&[]);
+        assert!(
+            matches!(missing, VolumeDirError::NotMounted { .. }),
+            "{missing}"
+        );
+        let denied = find(std::slice::from_ref(&path));
+        assert!(
+            denied
+                .to_string()
+                .contains("if it is new, restart the node"),
+            "{denied}"
+        );
+    }
+
+    #[test]
+    fn conflicting_directories_are_rejected() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let [a, b, c, replica] = ["a", "b", "c", "copy"].map(|name| tmp.path().join(name));
+        drop(joined(std::slice::from_ref(&a), MEMBER));
+        drop(joined(std::slice::from_ref(&b), MEMBER));
+        assert!(
+            matches!(
+                open(&[a.clone(), b]),
+                Err(VolumeDirError::OtherOwner { .. })
+            ),
+            "different node"
+        );
+        fs::create_dir(&replica).expect("mkdir");
+        fs::copy(a.join("IDENTITY"), replica.join("IDENTITY")).expect("copy");
+        assert!(
+            matches!(
+                open(&[a.clone(), replica.clone()]),
+                Err(VolumeDirError::Copied { .. })
+            ),
+            "copied directory"
+        );
+        let text = fs::read_to_string(replica.join("IDENTITY")).expect("read");
+        let other: String = text
+            .lines()
+            .filter(|line| !line.starts_with("disk_uuid"))
+            .map(|line| {
+                line.replace(&MEMBER.cluster.to_string(), &ClusterId([2; 16]).to_string()) + "\n"
+            })
+            .collect();
+        fs::write(replica.join("IDENTITY"), other).expect("write");
+        assert!(
+            matches!(
+                open(&[a.clone(), replica]),
+                Err(VolumeDirError::MixedClusters { .. })
+            ),
+            "different cluster"
+        );
+        fs::create_dir(&c).expect("mkdir");
+        fs::write(c.join("holiday.jpg"), b"x").expect("write");
+        assert!(matches!(open(&[a, c]), Err(VolumeDirError::Foreign { .. })));
+    }
+
+    #[test]
+    fn unreadable_disk_is_skipped_but_prevents_new_identity() {
+        let tmp = tempfile::tempdir().expect("tmp");
+        let a = tmp.path().join("a");
+        let new = tmp.path().join("new");
+        let file = tmp.path().join("file");
+        let uuid = joined(std::slice::from_ref(&a), MEMBER).uuid;
+        fs::write(&file, b"no directory").expect("write");
+        let broken = file.join("below");
+        let dirs = open(&[broken.clone(), a.clone()]).expect("opens");
+        assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_err() && dirs.dirs[1].1.is_ok());
+        drop(dirs);
+        let damaged = tmp.path().join("damaged");
+        fs::create_dir(&damaged).expect("mkdir");
+        fs::write(damaged.join("IDENTITY"), "kind = \u{0}").expect("write");
+        let dirs = open(&[damaged.clone(), a.clone()]).expect("opens");
+        assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_err() && dirs.dirs[1].1.is_ok());
+        drop(dirs);
+        assert!(
+            matches!(
+                open(std::slice::from_ref(&damaged)),
+                Err(VolumeDirError::Damaged { .. })
+            ),
+            "the node identity is unknown"
+        );
+        // A symlink loop makes stat fail, like an inode on a bad sector.
+        fs::remove_file(damaged.join("IDENTITY")).expect("remove");
+        std::os::unix::fs::symlink("IDENTITY", damaged.join("IDENTITY")).expect("link");
+        fs::create_dir(damaged.join("chunks")).expect("mkdir");
+        let dirs = open(&[damaged, a]).expect("opens");
+        assert!(dirs.uuid == uuid && dirs.dirs[0].1.is_err() && dirs.dirs[1].1.is_ok());
+        drop(dirs);
+        let error = open(&[new.clone(), broken]).expect_err("the node identity is unknown");
+        assert!(matches!(error, VolumeDirError::Io { .. }), "{error}");
+        assert!(
+            !new.join("IDENTITY").exists(),
+            "no identity file is written"
+        );
+    }
+}

@@ -1,0 +1,438 @@
+//! All volumes of a node as one chunk store.
+//!
+//! A new chunk is written to the volume with the highest fraction of free space. There is no index
+//! from chunks to volumes: a lookup costs one system call per volume.
+//!
+//! All operations, including listings, cover only the volumes that are online.
+
+use std::{
+    cmp::Reverse,
+    sync::{Arc, OnceLock},
+};
+
+use dfs_common::{ChunkId, FileId};
+
+use super::Volume;
+use crate::{
+    engine::{
+        ChunkEngine, ChunkEntry, ChunkInfo, ChunkPage, ChunkWriter, EngineError, SpaceUsage,
+        StoredChunk, file_per_chunk::FileEngine,
+    },
+    io_pool::IoSlot,
+};
+
+/// The volume shared by concurrent writes of one chunk. The first write selects it.
+pub type SharedPlacement = Arc<OnceLock<Arc<Volume>>>;
+
+/// All volumes of a node.
+#[derive(Debug)]
+pub struct VolumeSet {
+    volumes: Vec<Arc<Volume>>,
+    /// Held while deleting duplicate replicas. Otherwise two cleanup tasks could each delete the
+    /// replica that the other keeps.
+    pub dedup_lock: tokio::sync::Mutex<()>,
+}
+
+impl VolumeSet {
+    /// Creates a set from at least one volume.
+    #[must_use]
+    pub fn new(volumes: Vec<Arc<Volume>>) -> Self {
+        assert!(!volumes.is_empty(), "a node has at least one volume");
+        Self {
+            volumes,
+            dedup_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Iterates over all volumes, including offline ones.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes.iter()
+    }
+
+    fn online(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.volumes
+            .iter()
+            .filter(|volume| volume.offline_reason().is_none())
+    }
+
+    /// Returns whether at least one volume is online.
+    #[must_use]
+    pub fn any_online(&self) -> bool {
+        self.online().next().is_some()
+    }
+
+    /// Returns the volume that stores a chunk.
+    ///
+    /// # Errors
+    /// A volume that may store the chunk failed, or all volumes are offline.
+    pub fn locate(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
+        self.find_map(|volume| {
+            Ok(volume
+                .with_engine(|engine| engine.contains(id))?
+                .then_some(volume))
+        })
+    }
+
+    /// Returns the first `Some` result of any online volume. Fails only if there is none and a
+    /// volume failed.
+    fn find_map<'a, T>(
+        &'a self,
+        operation: impl Fn(&'a Arc<Volume>) -> Result<Option<T>, EngineError>,
+    ) -> Result<Option<T>, EngineError> {
+        let mut failure = None;
+        let mut any_online = false;
+        for volume in self.online() {
+            any_online = true;
+            match operation(volume) {
+                Ok(Some(found)) => return Ok(Some(found)),
+                Ok(None) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        match failure {
+            Some(error) => Err(error),
+            None if any_online => Ok(None),
+            None => Err(EngineError::AllVolumesOffline),
+        }
+    }
+
+    /// Like `find_map`, for operations that report a missing chunk as an error.
+    fn find_chunk<'a, T>(
+        &'a self,
+        id: ChunkId,
+        operation: impl Fn(&'a Arc<Volume>) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        let found = self.find_map(|volume| match operation(volume) {
+            Err(EngineError::Missing(_)) => Ok(None),
+            result => result.map(Some),
+        });
+        found?.ok_or(EngineError::Missing(id))
+    }
+
+    /// Runs an operation on all online volumes in parallel, because each may have to seek. A caller
+    /// blocked on a hung disk receives an error as soon as that volume goes offline.
+    fn run_on_all<'a, T: Send>(
+        &'a self,
+        operation: impl Fn(&FileEngine) -> Result<T, EngineError> + Sync,
+    ) -> Result<Vec<T>, EngineError> {
+        let volumes: Vec<&Arc<Volume>> = self.online().collect();
+        if let [volume] = volumes[..] {
+            return Ok(vec![volume.with_engine(operation)?]);
+        }
+        let operation = &operation;
+        let slot = IoSlot::current();
+        std::thread::scope(|scope| {
+            let begin = |volume: &'a Arc<Volume>| {
+                let slot = slot.clone();
+                scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation)))
+            };
+            let threads: Vec<_> = volumes.into_iter().map(begin).collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("disk I/O does not panic"))
+                .collect()
+        })
+    }
+
+    /// Returns each volume's share of a page of `limit` chunks. Ids are uniformly distributed.
+    fn page_share(&self, limit: usize) -> usize {
+        limit.div_ceil(self.online().count().max(1))
+    }
+
+    /// Returns about `limit` chunk ids above `after`, in order, and whether they are the last ones.
+    /// An id appears once per volume that stores it. Opens no chunk file.
+    ///
+    /// # Errors
+    /// A volume failed.
+    pub fn ids(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<(Vec<ChunkId>, bool), EngineError> {
+        let each = self.page_share(limit);
+        let lists = self.run_on_all(|engine| engine.ids(after, each))?;
+        let end = lists
+            .iter()
+            .filter(|ids| ids.len() >= each)
+            .filter_map(|ids| ids.last())
+            .min()
+            .copied();
+        let mut ids = lists.concat();
+        ids.retain(|id| end.is_none_or(|end| *id <= end));
+        ids.sort_unstable();
+        Ok((ids, end.is_none()))
+    }
+
+    /// Like [`ChunkEngine::list`], but opens no chunk file, so only the ids in the page are valid.
+    ///
+    /// # Errors
+    /// A volume failed.
+    pub fn list_ids_only(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<ChunkPage, EngineError> {
+        let (mut ids, last) = self.ids(after, limit)?;
+        ids.dedup();
+        let entry = |id| ChunkEntry {
+            id,
+            file_id: FileId([0; 16]),
+            length: 0,
+        };
+        Ok(ChunkPage {
+            chunks: ids.into_iter().map(entry).collect(),
+            last,
+            damaged: vec![],
+        })
+    }
+
+    /// Starts writing a chunk, on the same volume as other writes that share `placement`.
+    ///
+    /// # Errors
+    /// See [`ChunkEngine::begin`].
+    pub fn begin_on(
+        &self,
+        placement: &SharedPlacement,
+        info: ChunkInfo,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        // Reuse the volume that already has the chunk, to avoid a duplicate replica.
+        match self.locate(info.id) {
+            Ok(Some(volume)) => volume.begin(info),
+            Ok(None) => self.begin_on_best(placement, &info),
+            Err(error) => {
+                tracing::debug!(chunk = %info.id, %error, "cannot check whether a disk has the chunk");
+                self.begin_on_best(placement, &info)
+            }
+        }
+    }
+
+    /// Starts writing on the shared volume, selecting the one with the most free space if none is
+    /// selected yet. Falls back to the other volumes on failure.
+    fn begin_on_best(
+        &self,
+        placement: &SharedPlacement,
+        info: &ChunkInfo,
+    ) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
+        let mut failure = None;
+        for volume in self.online() {
+            match volume.with_engine(ChunkEngine::usage) {
+                Ok(usage) => ranked.push((free_ppm(usage), volume)),
+                Err(error) => failure = Some(error),
+            }
+        }
+        ranked.sort_by_key(|(free_ppm, _)| Reverse(*free_ppm));
+        if let Some((_, best)) = ranked.first() {
+            let placement = placement.get_or_init(|| Arc::clone(best));
+            ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
+        }
+        for (_, volume) in ranked {
+            match volume.begin(info.clone()) {
+                Ok(writer) => return Ok(writer),
+                // Report the error of the preferred volume.
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        Err(failure.unwrap_or(EngineError::AllVolumesOffline))
+    }
+}
+
+/// Returns the available space in parts per million of the capacity.
+fn free_ppm(usage: SpaceUsage) -> u64 {
+    let millionths =
+        u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
+    u64::try_from(millionths).unwrap_or(u64::MAX)
+}
+
+impl ChunkEngine for VolumeSet {
+    fn begin(&self, info: ChunkInfo) -> Result<Box<dyn ChunkWriter>, EngineError> {
+        self.begin_on(&SharedPlacement::default(), info)
+    }
+
+    fn open(&self, id: ChunkId) -> Result<Arc<dyn StoredChunk>, EngineError> {
+        self.find_chunk(id, |volume| volume.open_chunk(id))
+    }
+
+    fn verify(&self, id: ChunkId) -> Result<ChunkInfo, EngineError> {
+        self.find_chunk(id, |volume| volume.with_engine(|engine| engine.verify(id)))
+    }
+
+    fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+        let mut existed = false;
+        let mut failure = None;
+        // The chunk may be on two volumes if one of them failed during concurrent writes, so try
+        // all of them. An unreadable directory on one volume must not block deletion on another.
+        for volume in self.online() {
+            match volume.with_engine(|engine| engine.delete(id)) {
+                Ok(found) => existed |= found,
+                Err(error) => failure = Some(error),
+            }
+        }
+        match failure {
+            Some(error) if !existed => Err(error),
+            _ => Ok(existed),
+        }
+    }
+
+    fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+        // If all volumes are offline, return an empty list, so that the leader learns of the loss.
+        let each = self.page_share(limit);
+        Ok(merge(
+            self.run_on_all(|engine| engine.list(after, each))?,
+            limit,
+        ))
+    }
+
+    fn usage(&self) -> Result<SpaceUsage, EngineError> {
+        self.online()
+            .try_fold(SpaceUsage::default(), |sum, volume| {
+                let usage = volume.with_engine(ChunkEngine::usage)?;
+                Ok(SpaceUsage {
+                    capacity_bytes: sum.capacity_bytes + usage.capacity_bytes,
+                    used_bytes: sum.used_bytes + usage.used_bytes,
+                    available_bytes: sum.available_bytes + usage.available_bytes,
+                    chunks: sum.chunks + usage.chunks,
+                })
+            })
+    }
+}
+
+/// Merges pages of the same id range from several volumes. The result ends where the first
+/// incomplete page ends.
+fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
+    let end = pages
+        .iter()
+        .filter(|page| !page.last)
+        .filter_map(|page| page.chunks.last())
+        .map(|entry| entry.id)
+        .min();
+    let mut merged = ChunkPage {
+        last: pages.iter().all(|page| page.last),
+        ..ChunkPage::default()
+    };
+    for page in pages {
+        merged.chunks.extend(page.chunks);
+        page.damaged.into_iter().for_each(|id| merged.damaged(id));
+    }
+    merged.chunks.sort_unstable_by_key(|entry| entry.id);
+    merged.chunks.dedup_by_key(|entry| entry.id);
+    if let Some(end) = end {
+        merged.chunks.retain(|entry| entry.id <= end);
+    }
+    if merged.chunks.len() > limit {
+        merged.chunks.truncate(limit);
+        merged.last = false;
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, time::Duration};
+
+    use parking_lot::{Condvar, Mutex};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::volume::VolumeLimits;
+    use crate::volume::node_dirs::NodeDirs;
+
+    fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
+        let entry = |n: &u8| ChunkEntry {
+            id: ChunkId([*n; 32]),
+            file_id: FileId([0; 16]),
+            length: 1,
+        };
+        let rest: Vec<_> = ids
+            .iter()
+            .filter(|n| after.is_none_or(|after| **n > after))
+            .map(entry)
+            .collect();
+        ChunkPage {
+            last: rest.len() <= limit,
+            chunks: rest.into_iter().take(limit).collect(),
+            damaged: vec![],
+        }
+    }
+
+    proptest! {
+            #[test]
+            fn merged_pages_list_every_chunk_once(
+                volumes in proptest::collection::vec(proptest::collection::btree_set(any::<u8>(), 0..40), 1..4),
+                limit in 1..12usize,
+            ) {
+                let mut after = None;
+    let mut seen = Vec::new();
+                for round in 0.. {
+                    prop_assert!(round < 200, "ends");
+                    let merged = merge(volumes.iter().map(|ids| page(ids, after, limit)).collect(), limit);
+                    prop_assert!(merged.last || !merged.chunks.is_empty());
+                    seen.extend(merged.chunks.iter().map(|entry| entry.id.0[0]));
+                    after = merged.chunks.last().map(|entry| entry.id.0[0]).or(after);
+                    if merged.last {
+                        break;
+                    }
+                }
+                let all: BTreeSet<u8> = volumes.iter().flatten().copied().collect();
+                prop_assert_eq!(seen, all.into_iter().collect::<Vec<_>>());
+            }
+        }
+
+    fn two_volumes(dir: &std::path::Path) -> VolumeSet {
+        let dirs = NodeDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1")
+            .expect("opens")
+            .dirs;
+        let open = |(path, dir)| {
+            Arc::new(Volume::open(
+                path,
+                dir,
+                VolumeLimits {
+                    share: 2,
+                    ..VolumeLimits::default()
+                },
+            ))
+        };
+        VolumeSet::new(dirs.into_iter().map(open).collect())
+    }
+
+    #[test]
+    fn unreadable_directory_does_not_block_deletion_on_other_volume() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let info = ChunkInfo::of(ChunkId([7; 32]), b"x");
+        for (bad, good) in [(0, 1), (1, 0)] {
+            let volumes: Vec<_> = volumes.iter().collect();
+            let slot = volumes[bad].path().join("chunks/07");
+            std::fs::write(&slot, "not a directory").expect("writes");
+            let mut writer = volumes[good].begin(info.clone()).expect("begins");
+            writer
+                .append(&[bytes::Bytes::from_static(b"x")])
+                .expect("appends");
+            writer.finish().expect("finishes");
+            let both = VolumeSet::new(volumes.into_iter().cloned().collect());
+            assert!(both.delete(info.id).expect("deleted"));
+            both.delete(info.id)
+                .expect_err("the unreadable directory may contain another replica");
+            std::fs::remove_file(&slot).expect("removes");
+            std::fs::remove_dir_all(both.iter().nth(good).expect("two").path().join("chunks/07"))
+                .expect("removes");
+        }
+    }
+
+    #[test]
+    fn volumes_are_queried_in_parallel() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let asked = Mutex::new(0);
+        let all = Condvar::new();
+        let together = volumes.run_on_all(|_| {
+            let mut asked = asked.lock();
+            *asked += 1;
+            all.notify_all();
+            let waited =
+                all.wait_while_for(&mut asked, |asked| *asked < 2, Duration::from_secs(10));
+            Ok(!waited.timed_out())
+        });
+        assert_eq!(together.expect("both volumes are online"), [true, true]);
+    }
+}

@@ -1,0 +1,580 @@
+//! Volume failure and recovery on a node with two data directories.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use dfs_common::{
+    ErrorCode,
+    disk_report::{ScrubAction, ScrubState},
+};
+use dfs_proto::{
+    convert::id_bytes,
+    stream::{self, MessageReader},
+    v1,
+};
+use dfs_storage::{
+    config::Config,
+    server::{ServerError, StorageServer},
+    tasks::scrub::checkpoint::ScrubCheckpoint,
+    volume::dir::VolumeDirError,
+};
+
+use crate::{
+    fake_meta::{FakeMeta, MetaState},
+    harness::{TestNode, chunk_id, config, content, eventually, order},
+};
+
+const CHUNKS: u64 = 12;
+
+fn entry(dir: &Path) -> BTreeSet<u64> {
+    (0..CHUNKS)
+        .filter(|n| crate::harness::chunk_file(dir, chunk_id(*n)).exists())
+        .collect()
+}
+
+/// Moves everything in `from` to `to`.
+fn move_contents(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("mkdir");
+    for entry in fs::read_dir(from).expect("list") {
+        let entry = entry.expect("entry");
+        fs::rename(entry.path(), to.join(entry.file_name())).expect("rename");
+    }
+}
+
+/// Starts a node with chunks on two volumes. Returns it with its configuration and the volume
+/// paths.
+async fn with_two_disks() -> (TestNode, Config, [PathBuf; 2]) {
+    let (meta, address) = FakeMeta::start().await;
+    let dir = tempfile::tempdir().expect("tmp");
+    let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
+    let more = ["--data-dir", two.to_str().expect("UTF-8")];
+    let config = config(&one, 1, &address.to_string(), &more);
+    let server = StorageServer::start(&config).await.expect("starts");
+    let node = TestNode { id: 1, server, dir };
+    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    for n in 0..CHUNKS {
+        node.put_local(n, &content(70_000, n)).await;
+    }
+    (node, config, [one, two])
+}
+
+fn failures(state: &MetaState) -> Vec<v1::DiskFailure> {
+    let notices = state
+        .heartbeats
+        .iter()
+        .flat_map(|heartbeat| heartbeat.disk_events.clone());
+    notices
+        .filter_map(|event| match event.kind {
+            Some(v1::disk_event::Kind::Failed(failure)) => Some(failure),
+            _ => None,
+        })
+        .collect()
+}
+
+fn has_returned(state: &MetaState) -> bool {
+    let mut notices = state
+        .heartbeats
+        .iter()
+        .flat_map(|heartbeat| &heartbeat.disk_events);
+    notices.any(|event| matches!(event.kind, Some(v1::disk_event::Kind::Recovered(_))))
+}
+
+/// Starts a node with a short heartbeat interval and [`CHUNKS`] chunks on two volumes. The third
+/// path is unused.
+async fn registered_with_two_disks() -> (FakeMeta, TestNode, [PathBuf; 3]) {
+    let (meta, address) = FakeMeta::start().await;
+    meta.with(|state| state.heartbeat_ms = 50);
+    let dir = tempfile::tempdir().expect("tmp");
+    let [one, two, away] = ["one", "two", "away"].map(|name| dir.path().join(name));
+    let more = [
+        "--data-dir",
+        two.to_str().expect("UTF-8"),
+        "--capacity",
+        "100M",
+    ];
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
+        .await
+        .expect("starts");
+    let node = TestNode { id: 1, server, dir };
+    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    for n in 0..CHUNKS {
+        node.put_local(n, &content(1_000_000, n)).await;
+    }
+    (meta, node, [one, two, away])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
+    let (meta, node, [one, two, away]) = registered_with_two_disks().await;
+    let first = entry(&one);
+    let second = entry(&two);
+    assert!(first.is_disjoint(&second) && first.len() + second.len() == CHUNKS as usize);
+    assert_eq!(
+        (first.len(), second.len()),
+        (6, 6),
+        "each chunk goes to the volume with the most free space"
+    );
+    move_contents(&two, &away);
+    eventually("the volume is offline", || {
+        meta.with(|state| !failures(state).is_empty())
+    })
+    .await;
+    let failure = meta.with(|state| failures(state)[0].clone());
+    assert!(
+        failure.replicas == 6 && failure.reason.contains("no longer exists"),
+        "{failure:?}"
+    );
+    eventually("a full chunk report is requested", || {
+        meta.with(|state| {
+            state
+                .heartbeats
+                .iter()
+                .any(|heartbeat| heartbeat.full_report_due)
+        })
+    })
+    .await;
+    let page = node
+        .server
+        .node()
+        .with_engine(|engine| engine.list(None, 100))
+        .await
+        .expect("lists");
+    assert_eq!(page.chunks.len(), 6);
+    for n in 0..CHUNKS {
+        match node.get(chunk_id(n), 0, 0).await {
+            Ok((_, read)) => assert!(first.contains(&n) && read == content(1_000_000, n)),
+            Err(error) => assert!(
+                second.contains(&n) && error.code == ErrorCode::ChunkMissing,
+                "{error}"
+            ),
+        }
+    }
+    // One of the lost chunks is repaired onto the remaining volume.
+    let copied = *second.first().expect("six");
+    node.put_local(copied, &content(1_000_000, copied)).await;
+    assert!(entry(&one).contains(&copied));
+    move_contents(&away, &two);
+    eventually("the volume is back online", || {
+        meta.with(|state| has_returned(state))
+    })
+    .await;
+    for n in 0..CHUNKS {
+        assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == content(1_000_000, n));
+    }
+    eventually("the duplicate replica is deleted", || {
+        entry(&one).is_disjoint(&entry(&two))
+    })
+    .await;
+    assert_eq!(entry(&one).len() + entry(&two).len(), CHUNKS as usize);
+    eventually("the heartbeat reports both volumes", || {
+        let is_right = |heartbeat: &v1::HeartbeatRequest| {
+            heartbeat.disks.len() == 2 && heartbeat.chunk_count == CHUNKS
+        };
+        meta.with(|state| state.heartbeats.last().is_some_and(is_right))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_of_a_chunk_leave_one_replica() {
+    let (_meta, node, [one, two, _]) = registered_with_two_disks().await;
+    let id = chunk_id(CHUNKS);
+    let data = content(4 << 20, 1);
+    let (mut sender, body) = stream::body(8);
+    let mut channel = node.channel();
+    let request = stream::request("/dfs.v1.ReplicationService/ReplicateChunk", body);
+    let replica = tokio::spawn(async move { stream::call(&mut channel, request).await });
+    sender
+        .send(Some(&node.header(id, &data, &[], 1)), data.slice(..3 << 20))
+        .await
+        .expect("open");
+    let written = |disk: &Path| fs::read_dir(disk.join("tmp")).expect("list").count();
+    eventually("the first write has started", || {
+        written(&one) + written(&two) == 1
+    })
+    .await;
+    // The other volume now has more free space.
+    node.put(id, &data, &[], 1).await.expect("stored");
+    sender
+        .send::<v1::PutChunkHeader>(None, data.slice(3 << 20..))
+        .await
+        .expect("open");
+    sender.end();
+    let mut responses = MessageReader::new(replica.await.expect("joins").expect("answers"));
+    while !stream::read_message::<v1::ReplicateChunkResponse>(&mut responses)
+        .await
+        .expect("fine")
+        .expect("more")
+        .done
+    {}
+    assert!(
+        crate::harness::chunk_file(&one, id).exists()
+            != crate::harness::chunk_file(&two, id).exists()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn startup_keeps_only_the_newer_duplicate() {
+    let (node, config, [one, two]) = with_two_disks().await;
+    let TestNode { server, dir, .. } = node;
+    server.stop().await;
+    // Simulate a first volume that recovered after all its chunks were repaired onto the second.
+    let first = entry(&one);
+    assert!(!first.is_empty());
+    for n in &first {
+        let [replica, source] =
+            [&two, &one].map(|disk| crate::harness::chunk_file(disk, chunk_id(*n)));
+        fs::create_dir_all(replica.parent().expect("a directory")).expect("mkdir");
+        fs::copy(source, replica).expect("copied");
+    }
+    let server = StorageServer::start(&config).await.expect("starts");
+    eventually("one replica of each chunk is left", || {
+        entry(&one).is_empty()
+    })
+    .await;
+    assert_eq!(entry(&two).len(), CHUNKS as usize);
+    server.stop().await;
+    drop(dir);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
+    let (meta, address) = FakeMeta::start().await;
+    meta.with(|state| state.heartbeat_ms = 50);
+    let dir = tempfile::tempdir().expect("tmp");
+    let one = dir.path().join("one");
+    let away = dir.path().join("away");
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
+        .await
+        .expect("starts");
+    let node = TestNode { id: 1, server, dir };
+    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    node.put_local(1, &content(5000, 1)).await;
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
+        meta.with(|state| !failures(state).is_empty())
+    })
+    .await;
+    assert_eq!(
+        node.get(chunk_id(1), 0, 0).await.expect_err("no disk").code,
+        ErrorCode::Unavailable
+    );
+    let put = node
+        .put(chunk_id(2), &content(5000, 2), &[], 1)
+        .await
+        .expect("a response");
+    assert!(
+        put.stored.is_empty() && put.failed[0].code == ErrorCode::Unavailable as u32,
+        "{put:?}"
+    );
+    let page = node
+        .server
+        .node()
+        .with_engine(|engine| engine.list(None, 100))
+        .await
+        .expect("lists");
+    assert!(
+        page.chunks.is_empty() && page.last,
+        "the leader must learn that no chunk is left"
+    );
+    eventually("the heartbeat reports zero capacity", || {
+        meta.with(|state| {
+            state
+                .heartbeats
+                .last()
+                .is_some_and(|heartbeat| heartbeat.capacity_bytes == 0 && heartbeat.disks[0].failed)
+        })
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_paused_while_volume_is_offline_stays_paused() {
+    let (meta, address) = FakeMeta::start().await;
+    meta.with(|state| state.heartbeat_ms = 50);
+    let dir = tempfile::tempdir().expect("tmp");
+    let one = dir.path().join("one");
+    let away = dir.path().join("away");
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &[]))
+        .await
+        .expect("starts");
+    let scrubber = server.node().scrubbers[0].clone();
+    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    eventually("the checkpoint is saved", || {
+        ScrubCheckpoint::load(&one).is_some()
+    })
+    .await;
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
+        meta.with(|state| !failures(state).is_empty())
+    })
+    .await;
+    order(&scrubber, ScrubAction::Pause);
+    move_contents(&away, &one);
+    eventually("the volume is back online", || {
+        meta.with(|state| has_returned(state))
+    })
+    .await;
+    assert_eq!(scrubber.report().state, ScrubState::Paused);
+    eventually("the pause is persisted", || {
+        ScrubCheckpoint::load(&one).is_some_and(|checkpoint| checkpoint.paused)
+    })
+    .await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn volume_catches_up_on_scrub_commands_after_restart() {
+    let (meta, node, [one, two, away]) = registered_with_two_disks().await;
+    let TestNode { server, dir, .. } = node;
+    eventually("the initial checkpoints are saved", || {
+        [&one, &two]
+            .iter()
+            .all(|disk| ScrubCheckpoint::load(disk).is_some())
+    })
+    .await;
+    move_contents(&one, &away);
+    eventually("the volume is offline", || {
+        meta.with(|state| !failures(state).is_empty())
+    })
+    .await;
+    for (number, verb) in [(7, v1::ScrubAction::Start), (8, v1::ScrubAction::Pause)] {
+        let scrubber = Some(v1::ScrubCommand {
+            seq: number,
+            action: verb.into(),
+        });
+        meta.with(|state| {
+            state.responses.push_back(v1::HeartbeatResponse {
+                scrub: scrubber,
+                ..Default::default()
+            })
+        });
+    }
+    let is_reported = || {
+        meta.with(|state| {
+            state
+                .heartbeats
+                .last()
+                .is_some_and(|heartbeat| heartbeat.applied_scrub_command == 8)
+        })
+    };
+    eventually("the commands are acknowledged", is_reported).await;
+    let reported = ScrubCheckpoint::load(&two).map(|checkpoint| {
+        (
+            checkpoint.paused,
+            checkpoint.last_start_command,
+            checkpoint.last_command,
+        )
+    });
+    assert_eq!(
+        reported,
+        Some((true, 7, 8)),
+        "acknowledged commands are persisted"
+    );
+    let checkpoint = |disk| {
+        ScrubCheckpoint::load(disk).map(|checkpoint| {
+            (
+                checkpoint.paused,
+                checkpoint.pass.is_some(),
+                checkpoint.last_command,
+            )
+        })
+    };
+    server.stop().await;
+    move_contents(&away, &one);
+    let third = dir.path().join("three");
+    let more = [
+        "--data-dir",
+        two.to_str().expect("UTF-8"),
+        "--data-dir",
+        third.to_str().expect("UTF-8"),
+    ];
+    let server = StorageServer::start(&config(&one, 1, crate::harness::NOWHERE, &more))
+        .await
+        .expect("starts");
+    eventually("the commands are persisted on each volume", || {
+        checkpoint(&one) == Some((true, true, 8)) && checkpoint(&third) == Some((true, false, 8))
+    })
+    .await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn startup_fails_without_a_usable_directory() {
+    let dir = tempfile::tempdir().expect("tmp");
+    let file = dir.path().join("file");
+    fs::write(&file, b"no directory").expect("write");
+    let error = StorageServer::start(&config(&file.join("x"), 1, crate::harness::NOWHERE, &[]))
+        .await
+        .expect_err("refused");
+    assert!(
+        matches!(error, ServerError::DataDir(_)) && error.to_string().contains("file/x"),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn intact_duplicate_is_reported_after_quarantine() {
+    let (meta, address) = FakeMeta::start().await;
+    meta.with(|state| state.heartbeat_ms = 50);
+    let dir = tempfile::tempdir().expect("tmp");
+    let [one, two] = ["one", "two"].map(|name| dir.path().join(name));
+    let more = [
+        "--data-dir",
+        two.to_str().expect("UTF-8"),
+        "--scrub-tranquility",
+        "0",
+    ];
+    let server = StorageServer::start(&config(&one, 1, &address.to_string(), &more))
+        .await
+        .expect("starts");
+    let node = TestNode { id: 1, server, dir };
+    eventually("beats", || meta.with(|state| !state.heartbeats.is_empty())).await;
+    node.put_local(1, &content(70_000, 1)).await;
+    // Simulate a volume that came back after its chunks were repaired onto the other one.
+    let [here, there] = [&one, &two].map(|disk| crate::harness::chunk_file(disk, chunk_id(1)));
+    let (from, to) = if here.exists() {
+        (here, there)
+    } else {
+        (there, here)
+    };
+    fs::create_dir_all(to.parent().expect("a directory")).expect("mkdir");
+    fs::copy(&from, &to).expect("copied");
+    let mut bytes = fs::read(&from).expect("read");
+    bytes[1000] ^= 1;
+    fs::write(&from, bytes).expect("spoilt");
+    let scrubber = Some(v1::ScrubCommand {
+        seq: 1,
+        action: v1::ScrubAction::Start.into(),
+    });
+    meta.with(|state| {
+        state.responses.push_back(v1::HeartbeatResponse {
+            scrub: scrubber,
+            ..Default::default()
+        })
+    });
+    eventually(
+        "the intact replica is reported with or after the corrupt one",
+        || {
+            let id = chunk_id(1).0;
+            meta.with(|state| {
+                let bad = state.heartbeats.iter().position(|heartbeat| {
+                    heartbeat
+                        .quarantined
+                        .iter()
+                        .any(|replica| replica.chunk_id == id[..])
+                });
+                let good = state.heartbeats.iter().rposition(|heartbeat| {
+                    heartbeat.added.iter().any(|entry| entry.chunk_id == id[..])
+                });
+                bad.is_some() && good >= bad
+            })
+        },
+    )
+    .await;
+    assert!(to.exists() && !from.exists());
+}
+
+/// A thread blocked on a hung disk outlives its process and keeps its files open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_hung_disk_can_restart() {
+    let (node, config, [one, two]) = with_two_disks().await;
+    let [good, hangs] = [&one, &two].map(|dir| entry(dir).pop_first().expect("a chunk"));
+    // Opening a FIFO for reading blocks until a writer opens it.
+    let pipe = crate::harness::chunk_file(&two, chunk_id(hangs));
+    fs::remove_file(&pipe).expect("remove");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .expect("runs")
+            .success()
+    );
+    let read = tokio::time::timeout(Duration::from_secs(1), node.get(chunk_id(hangs), 0, 0)).await;
+    let second = StorageServer::start(&config).await;
+    let TestNode { server, dir, .. } = node;
+    server.stop().await;
+    let again = StorageServer::start(&config).await;
+    // Unblock the hung call. Nothing may panic before this, because the test would wait for its
+    // thread.
+    let released = fs::OpenOptions::new()
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(&pipe);
+    assert!(
+        read.is_err() && released.is_ok(),
+        "the read stayed blocked: {released:?}"
+    );
+    let second = second.expect_err("the directories are in use");
+    assert!(
+        matches!(second, ServerError::DataDir(VolumeDirError::Locked { .. })),
+        "{second}"
+    );
+    let node = TestNode {
+        id: 1,
+        server: again.expect("starts"),
+        dir,
+    };
+    assert!(node.get(chunk_id(good), 0, 0).await.expect("reads").1 == content(70_000, good));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recent_losses_are_reported_to_each_leader() {
+    let (meta, _node, [one, two, away]) = registered_with_two_disks().await;
+    let ids = |chunks: &BTreeSet<u64>| {
+        chunks
+            .iter()
+            .map(|n| id_bytes(chunk_id(*n).as_bytes()))
+            .collect::<BTreeSet<_>>()
+    };
+    let left = ids(&entry(&one));
+    let lost = ids(&entry(&two));
+    assert!(!left.is_empty() && !lost.is_empty());
+    let named = |state: &MetaState| {
+        state
+            .heartbeats
+            .iter()
+            .flat_map(|heartbeat| heartbeat.removed.clone())
+            .collect::<BTreeSet<_>>()
+    };
+    move_contents(&two, &away);
+    eventually("the lost chunks are reported", || {
+        meta.with(|state| named(state) == lost)
+    })
+    .await;
+
+    // A new leader does not know these reports, nor does the same leader after a restart within its
+    // term.
+    for (leader_term, leadership) in [(7, 1), (7, 2)] {
+        eventually("the report is acknowledged", || {
+            meta.with(|state| {
+                state
+                    .heartbeats
+                    .last()
+                    .is_some_and(|heartbeat| heartbeat.removed.is_empty())
+            })
+        })
+        .await;
+        meta.with(|state| {
+            state.heartbeats.clear();
+            // Answer all remaining heartbeats as this leader, which must acknowledge a partial
+            // report to receive the rest.
+            let response = v1::HeartbeatResponse {
+                leader_term,
+                leader_incarnation: leadership,
+                ..Default::default()
+            };
+            state.responses = vec![response; 1000].into();
+        });
+        eventually("the lost chunks are reported again", || {
+            meta.with(|state| named(state) == lost)
+        })
+        .await;
+    }
+}

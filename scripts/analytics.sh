@@ -61,10 +61,10 @@ db.execute(f"COPY t TO '{rw}/one.parquet' (FORMAT parquet)")
 db.execute(f"COPY t TO '{rw}/parts' (FORMAT parquet, PARTITION_BY (part))")
 db.execute("UPDATE t SET s = 'changed' WHERE part = 7")
 db.close()
-question = "SELECT count(*), sum(id), bit_xor(h) FROM read_parquet('{}')"
+query = "SELECT count(*), sum(id), bit_xor(h) FROM read_parquet('{}')"
 reader = duckdb.connect()
-same("DuckDB, one file", reader.execute(question.format(f"{ro}/one.parquet")).fetchone(), wanted)
-same("DuckDB, parts", reader.execute(question.format(f"{ro}/parts/*/*.parquet")).fetchone(), wanted)
+same("DuckDB, one file", reader.execute(query.format(f"{ro}/one.parquet")).fetchone(), wanted)
+same("DuckDB, parts", reader.execute(query.format(f"{ro}/parts/*/*.parquet")).fetchone(), wanted)
 again = duckdb.connect(os.path.join(ro, "work.duckdb"), read_only=True)
 same("DuckDB, its own file read-only", again.execute("SELECT count(*) FROM t WHERE s = 'changed'").fetchone(), (ROWS // 100,))
 again.close()
@@ -99,4 +99,4 @@ for change in (lambda: open(f"{ro}/new", "w"), lambda: os.remove(f"{ro}/one.parq
     else:
         sys.exit("the read-only mount was changed")
 PYTHON
-note "analytics tools: everything came back as it was written, in $((SECONDS - begun)) s"
+note "analytics tools: all results match the written data, in $((SECONDS - begun)) s"

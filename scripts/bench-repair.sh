@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# How fast lost copies are replaced: one metadata node, four storage nodes, three copies of everything, and one of the storage
-# nodes dies. Counted from the moment it is found dead until every chunk has three copies again.
+# Measures re-replication: one metadata node, four storage nodes, three replicas, and one storage node dies. The time
+# runs from the moment the node is declared dead until every chunk has three replicas again.
 #
 #   scripts/bench-repair.sh [--peer moosefs [--unsynced]] [--ram] [--warm] [--files N] [--small N] [--hang] [--runs N]
 #
 #   --peer moosefs   also MooseFS, set to repair as fast as it can (needs root and Debian's packages)
-#   --unsynced       MooseFS counts a copy that is only in the page cache, as it does by default
-#   --ram            on a disk in memory (16 GiB of it): what the systems cost, not what the one disk can sync
-#   --warm           what is to be copied is in the page cache, and locked there
+#   --unsynced       MooseFS counts a replica that is only in the page cache, as it does by default
+#   --ram            on a 16 GiB RAM disk, to measure the systems and not the disk
+#   --warm           lock the source replicas in the page cache
 #   --files N        large files, of 64 MiB (16)
-#   --small N        small files beside them, of 4 to 64 KiB (0)
+#   --small N        additional small files, of 4 to 64 KiB (0)
 #   --hang           the node hangs (SIGSTOP) instead of being killed: no connection breaks
 #   --runs N         repeat everything, and end with the medians (1)
 . "$(dirname "$0")/lib.sh"
@@ -37,7 +37,7 @@ while [ $# -gt 0 ]; do
     shift
 done
 [ -z "$peer" ] || [ "$peer" = moosefs ] || die "known peers: moosefs"
-[ "$(id -u)" = 0 ] || die "cold figures need root, who may drop the page cache"
+[ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 need_toolchain
 need_pkg python3 python3
 need_pkg mkfs.ext4 e2fsprogs
@@ -50,13 +50,13 @@ hung=
 holder=
 
 # Ends the process that keeps the chunks in the page cache.
-let_go() {
+unlock_pages() {
     [ -z "$holder" ] || { kill "$holder" && wait "$holder"; } 2>/dev/null || true
     holder=
 }
 
 cleanup() {
-    let_go
+    unlock_pages
     [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
     [ -z "$peer" ] || scripts/peers/moosefs.sh stop "$base/fs/peer" || true
@@ -65,11 +65,11 @@ cleanup() {
 }
 trap cleanup EXIT
 
-# Space for four copies of the data, plus half as much again, which the servers keep free.
+# Space for four replicas of the data, plus half as much again, which the servers keep free.
 fresh() { fresh_disk "$base/fs" $((8 + files / 2)) "$place"; }
 
 # settle PATTERN: ensures that the written data is on the disk and, with --warm, that the files of chunks, whose names
-# match PATTERN, are in the page cache until `let_go`. Otherwise a system that bypasses the page cache when it writes
+# match PATTERN, are in the page cache until `unlock_pages`. Otherwise a system that bypasses the page cache when it writes
 # would have to read everything back from the disk that it is writing to. They are locked there, because some virtual
 # machines give back pages that were not used for seconds.
 settle() {
@@ -172,7 +172,7 @@ for when, eta, left in samples:
 print(json.dumps(dict(fs="dfs", signal=signal, copies=copies, mb=round(bytes_ / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(bytes_ / 1e6 / took, 1), copies_s=round(copies / took, 1), from_failure_s=round(done - begun, 2), eta_error=round(worst, 2))))
 P
-    let_go
+    unlock_pages
     "$ctl" dev down --dir "$base/fs/dfs" >/dev/null 2>&1 || true
 }
 
@@ -192,7 +192,7 @@ moosefs() {
     python3 - "$pid" "$signal" "$base/fs/peer" "$server" <<'P' | tee -a "$base/results"
 import json, os, re, signal, sys, time
 pid, name, base, gone = int(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4])
-# A copy under way has the version 0.
+# An incomplete replica has the version 0.
 file = re.compile(r"chunk_([0-9A-F]{16})_([0-9A-F]{8})\.mfs$")
 def chunks(server):
     for i in range(256):
@@ -204,18 +204,18 @@ def chunks(server):
                     yield found.group(1), entry.path
 lost = dict(chunks(gone))
 size = sum(os.path.getsize(path) for path in lost.values())
-# Three servers are left for three copies.
+# Three servers are left for three replicas.
 def whole():
     return all(lost.keys() <= {chunk for chunk, _ in chunks(server)} for server in range(1, 5) if server != gone)
 log = open(f"{base}/master.log", errors="replace")
 log.seek(0, os.SEEK_END)
 start = time.monotonic()
 os.kill(pid, getattr(signal, "SIG" + name))
-begun, said = None, ""
+begun, output = None, ""
 while True:
-    said += log.read()
+    output += log.read()
     t = time.monotonic() - start
-    if begun is None and "chunkserver disconnected" in said:
+    if begun is None and "chunkserver disconnected" in output:
         begun = t
     if begun is not None and whole():
         break
@@ -226,7 +226,7 @@ took = t - begun
 print(json.dumps(dict(fs="moosefs", signal=name, copies=len(lost), mb=round(size / 1e6, 1), seconds=round(took, 2),
                       mb_s=round(size / 1e6 / took, 1), copies_s=round(len(lost) / took, 1), from_failure_s=round(t, 2))))
 P
-    let_go
+    unlock_pages
     [ -z "$hung" ] || kill -KILL "$hung" 2>/dev/null || true
     hung=
     scripts/peers/moosefs.sh stop "$base/fs/peer"
@@ -234,19 +234,19 @@ P
 
 for run in $(seq "$runs"); do
     say "run $run: $files files of 64 MiB, $small of 4 to 64 KiB, SIG$signal"
-    # In turns, because a disk may be slower after what came before.
+    # Alternate the order, because a disk may be slower after an earlier run.
     [ $((run % 2)) = 0 ] || dfs
     [ -z "$peer" ] || moosefs
     [ $((run % 2)) = 1 ] || dfs
 done
 
-say "least, median and most of $runs"
+say "minimum, median and maximum of $runs runs"
 python3 - "$base/results" <<'P'
 import json, statistics, sys
 results = [json.loads(line) for line in open(sys.argv[1])]
 for fs in sorted({result["fs"] for result in results}):
     for key in ("seconds", "mb_s", "from_failure_s", "eta_error"):
-        figures = [result[key] for result in results if result["fs"] == fs and key in result]
-        if figures:
-            print(f"    {fs:8} {key:15} {min(figures):8.2f} {statistics.median(figures):8.2f} {max(figures):8.2f}")
+        samples = [result[key] for result in results if result["fs"] == fs and key in result]
+        if samples:
+            print(f"    {fs:8} {key:15} {min(samples):8.2f} {statistics.median(samples):8.2f} {max(samples):8.2f}")
 P

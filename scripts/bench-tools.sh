@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# What people do with a tree of source code, timed: tar, ls -lR, du, find, rsync, rm; dfs with three copies beside the local file
-# system and, if asked for, MooseFS with three copies, as durable as dfs is and as Debian sets it up.
+# Times everyday tools on a source tree: tar, ls -lR, du, find, rsync, rm. Compares dfs with three replicas to the local
+# file system and optionally to MooseFS with three replicas, both durable at close and with Debian's defaults.
 #
 #   scripts/bench-tools.sh [--peer moosefs] [--copies N]
 #
-#   --copies N   how often the tree (the sources of dfs's dependencies, twice: some 23,000 files) is unpacked; 4 if nothing is said
+#   --copies N   how often the tree (the sources of dfs's dependencies, twice: some 23,000 files) is unpacked (default 4)
 #
-# On a disk in memory (8 GiB of it), so that the figures show what the systems cost and not what the disk of this machine can
-# sync. One figure is one run of the tool, in seconds, but that of tar, which is the median of the copies.
+# Runs on an 8 GiB RAM disk, to measure the systems and not the disk. Each result is one run of the tool, in seconds;
+# for tar it is the median over the copies.
 . "$(dirname "$0")/lib.sh"
 
 peer=
@@ -22,7 +22,7 @@ while [ $# -gt 0 ]; do
     shift
 done
 [ -z "$peer" ] || [ "$peer" = moosefs ] || die "known peers: moosefs"
-[ "$(id -u)" = 0 ] || die "cold figures need root, who may drop the page cache"
+[ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 need_toolchain
 can_mount || die "the benchmark needs FUSE"
 need_pkg rsync rsync
@@ -51,8 +51,8 @@ tar -C "$base" -cf "$base/tree.tar" tree
 entries=$(find "$base/tree" | wc -l)
 note "$(find "$base/tree" -type f | wc -l) files, $entries entries, $(du -sh "$base/tree" | cut -f1)"
 
-# figure NAME COMMAND...: runs the command and records its duration in seconds.
-figure() {
+# timed NAME COMMAND...: runs the command and records its duration in seconds.
+timed() {
     local name=$1 begin end
     shift
     begin=${EPOCHREALTIME/./}
@@ -69,21 +69,21 @@ measure() {
     say "$1"
     for i in $(seq "$copies"); do
         mkdir "$dir/$i"
-        figure "tar x, $((entries / 1000))k entries" tar -C "$dir/$i" -xf "$base/tree.tar"
+        timed "tar x, $((entries / 1000))k entries" tar -C "$dir/$i" -xf "$base/tree.tar"
     done
     sync
     eval "$remount"
     echo 3 >/proc/sys/vm/drop_caches
-    figure "ls -lR, $((entries * copies / 1000))k entries, cold" ls -lR "$dir"
-    figure "ls -lR, $((entries * copies / 1000))k entries, warm" ls -lR "$dir"
-    figure "du -s, warm" du -s "$dir"
-    figure "find -newer, warm" find "$dir" -newer "$base/tree.tar" -name '*.c'
+    timed "ls -lR, $((entries * copies / 1000))k entries, cold" ls -lR "$dir"
+    timed "ls -lR, $((entries * copies / 1000))k entries, warm" ls -lR "$dir"
+    timed "du -s, warm" du -s "$dir"
+    timed "find -newer, warm" find "$dir" -newer "$base/tree.tar" -name '*.c'
     eval "$remount"
     echo 3 >/proc/sys/vm/drop_caches
-    figure "tar c, $((entries / 1000))k entries, cold" tar -C "$dir/1" -cf "$base/out.tar" tree
+    timed "tar c, $((entries / 1000))k entries, cold" tar -C "$dir/1" -cf "$base/out.tar" tree
     rm "$base/out.tar"
-    figure "rsync -a of a tree that is there" rsync -a "$base/tree/" "$dir/1/tree/"
-    figure "rm -r, $((entries / 1000))k entries" rm -r "$dir/1"
+    timed "rsync -a of a tree that is there" rsync -a "$base/tree/" "$dir/1/tree/"
+    timed "rm -r, $((entries / 1000))k entries" rm -r "$dir/1"
 }
 
 fresh
@@ -110,7 +110,7 @@ systems+=(ext4)
 
 files=()
 for name in "${systems[@]}"; do files+=("$base/$name.tsv"); done
-say "Seconds (ratio: those of the other divided by those of dfs; above 1 dfs is faster)"
+say "Seconds (ratio: the other system divided by dfs; above 1 dfs is faster)"
 {
     printf '| |'; printf ' %s | |' "${systems[@]}"; echo
     printf '|---|'; printf -- '---:|---:|%.0s' "${systems[@]}"; echo

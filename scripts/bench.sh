@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# The benchmark: dfs with three copies, beside the local file system and, if asked for, a peer, all in one run, because only
-# ratios of one run mean anything.
+# The benchmark: dfs with three replicas, the local file system and optionally a peer, in one run, because only
+# ratios within one run are meaningful.
 #
 #   scripts/bench.sh [--peer moosefs] [--ram] [--smoke]
 #
-#   --peer moosefs   also MooseFS with three copies, made durable at close as dfs is (needs root and Debian's packages)
-#   --ram            on a disk in memory (14 GiB of it), so that the figures show what the systems cost and not what the disk
-#                    can do: three copies on the one disk of a test machine soon ask for all it has
-#   --smoke          small and quick, to see that it works; docs/benchmarks.md stays as it is
+#   --peer moosefs   also MooseFS with three replicas, durable at close like dfs (needs root and Debian's packages)
+#   --ram            on a 14 GiB RAM disk, to measure the systems and not the disk: three replicas soon saturate the
+#                    single disk of a test machine
+#   --smoke          a short run that checks the script; does not update docs/benchmarks.md
 . "$(dirname "$0")/lib.sh"
 
 peer=
@@ -24,11 +24,11 @@ while [ $# -gt 0 ]; do
     shift
 done
 [ -z "$peer" ] || [ "$peer" = moosefs ] || die "known peers: moosefs"
-[ "$(id -u)" = 0 ] || die "cold figures need root, who may drop the page cache"
+[ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 need_toolchain
 can_mount || die "the benchmark needs FUSE"
 need_pkg mkfs.ext4 e2fsprogs
-build
+build_all
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-bench)
 cleanup() {
@@ -73,7 +73,7 @@ measure ext4 --dir "$base/fs/local"
 tables=("$base/dfs.json")
 [ -z "$peer" ] || tables+=("$base/moosefs.json")
 tables+=("$base/ext4.json")
-say "dfs beside the others (ratio: dfs divided by the other)"
+say "Comparison (ratio: dfs divided by the other)"
 "$BIN/dfs-bench" table "${tables[@]}" | tee "$base/table.md"
 
 if [ -z "$smoke" ]; then
@@ -89,7 +89,7 @@ if [ -z "$smoke" ]; then
         }
         $0 == "<!-- bench:" place ":end -->" { skip = 0 }
         !skip { print }' docs/benchmarks.md >"$base/benchmarks.md"
-    grep -q "^$(head -n 1 "$base/section.md" | cut -c1-40)" "$base/benchmarks.md" || die "docs/benchmarks.md has no place for these figures"
+    grep -q "^$(head -n 1 "$base/section.md" | cut -c1-40)" "$base/benchmarks.md" || die "docs/benchmarks.md has no section for these results"
     cp "$base/benchmarks.md" docs/benchmarks.md
     note "written to docs/benchmarks.md"
 fi

@@ -5,12 +5,12 @@
 #   scripts/big-directory.sh [ENTRIES=1000000]
 #
 # The cluster is in memory (/dev/shm). The measured operations do not wait for a disk, but filling the directory would.
-# Before each listing, the directory is mounted anew and the page cache is dropped.
+# Before each listing, the directory is remounted and the page cache is dropped.
 . "$(dirname "$0")/lib.sh"
 
 entries=${1:-1000000}
 helpers=4
-[ "$(id -u)" = 0 ] || die "cold figures need root, who may drop the page cache"
+[ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 can_mount || die "without FUSE there is nothing to measure"
 need_toolchain
 build
@@ -64,8 +64,8 @@ for turn in 1 2 3; do
     before=$(memory_of)
     # `head` ends before `ls`, which then fails.
     set +o pipefail
-    said="ls -f | head -1: $(millis first) ms"
+    result="ls -f | head -1: $(millis first) ms"
     set -o pipefail
-    said="$said; find, all entries: $(millis find "$places/mnt/big" -maxdepth 1) ms"
-    note "$turn: $said; the mount has $(memory_of) MiB, and had $before"
+    result="$result; find, all entries: $(millis find "$places/mnt/big" -maxdepth 1) ms"
+    note "$turn: $result; the mount has $(memory_of) MiB, and had $before"
 done

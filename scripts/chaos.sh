@@ -6,16 +6,17 @@
 #   scripts/chaos.sh MINUTES [--seed S] [--round SECONDS] [--rounds PER_CLUSTER] [--quiet]
 #
 # S determines the schedule of faults of the first round, S+1 that of the second, and so on. The schedule is printed.
-# Exit code 0: every promise was kept. 3: some were broken; logs and data are kept, and the command to repeat the run is
+# Exit code 0: all guarantees held. 3: some were violated; logs and data are kept, and the command to repeat the run is
 # printed.
+: "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
-[ $# -gt 0 ] || die "how many minutes? scripts/chaos.sh MINUTES [--seed S]"
+[ $# -gt 0 ] || die "usage: scripts/chaos.sh MINUTES [--seed S]"
 [ "$(id -u)" = 0 ] || die "network namespaces and loop mounts need root: sudo scripts/chaos.sh $*"
 can_mount || die "the mounts need FUSE"
 need_toolchain
 need_pkg ip iproute2
 need_pkg mkfs.ext4 e2fsprogs
 need_pkg mount mount
-build --quiet
+build_all --quiet
 exec "$BIN/dfs-chaos" run "$@"

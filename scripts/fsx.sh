@@ -66,5 +66,5 @@ for i in "${!seeds[@]}"; do
         note "fsx failed: scripts/fsx.sh $operations ${seeds[$i]}"
     }
 done
-[ -z "$failed" ] || die "fsx read something else than it had written"
+[ -z "$failed" ] || die "fsx read different data than it wrote"
 note "fsx: ${#seeds[@]} times $operations operations in $((SECONDS - begun)) s"

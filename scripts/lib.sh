@@ -5,7 +5,9 @@ set -Eeuo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-BIN=$TARGET/release
+# The cargo profile: release, gate or dev (see Cargo.toml). Scripts inherit it from the script that calls them.
+export BUILD_PROFILE=${BUILD_PROFILE:-release}
+BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
 cd "$ROOT"
 
 # Prints a heading.
@@ -31,7 +33,7 @@ missing() {
     if in_ci; then
         die "$1"
     fi
-    printf '    LEFT OUT: %s\n' "$1"
+    printf '    SKIPPED: %s\n' "$1"
     return 1
 }
 
@@ -51,12 +53,12 @@ APT_UPDATED=
 need_pkg() {
     have "$1" && return 0
     install_pkg "$2"
-    have "$1" || die "package $2 does not bring the command $1"
+    have "$1" || die "package $2 does not provide the command $1"
 }
 
 # install_pkg PACKAGE...: installs packages with apt-get.
 install_pkg() {
-    have apt-get || die "please install: $* (this is no Debian or Ubuntu, so the script cannot)"
+    have apt-get || die "please install: $* (automatic installation needs apt-get)"
     note "installing $*"
     if [ -z "$APT_UPDATED" ]; then
         as_root apt-get update -qq >/dev/null || die "apt-get update failed"
@@ -83,16 +85,29 @@ need_cargo_tool() {
     cargo install --locked --quiet --debug "$2"
 }
 
-# Builds the programs and creates the link that mount(8) and users need.
+# Builds the four programs. In the test profiles it builds the whole workspace instead, because a different selection
+# of packages would resolve different features and compile the dependencies a second time.
 build() {
-    cargo build --release --workspace --bins "$@"
+    if [ "$BUILD_PROFILE" = release ]; then
+        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl "$@"
+    else
+        build_all "$@"
+    fi
+}
+
+# Builds the programs and the test tools: sim, dfs-chaos and dfs-bench.
+build_all() { build_packages --workspace "$@"; }
+
+build_packages() {
+    cargo build --profile "$BUILD_PROFILE" --bins "$@"
+    # Cargo does not allow a dot in the name of a binary, and mount(8) requires one.
     ln -sfn mount-dfs "$BIN/mount.dfs"
 }
 
 # Whether FUSE mounts are possible on this machine.
 can_mount() {
     [ -c /dev/fuse ] || {
-        missing "/dev/fuse is not there: load the module (modprobe fuse), or give the device to this container"
+        missing "/dev/fuse does not exist: run modprobe fuse, or pass the device to this container"
         return 1
     }
     [ "$(id -u)" = 0 ] || have fusermount3 || need_pkg fusermount3 fuse3
@@ -105,7 +120,7 @@ need_docker() {
         missing "no docker command: install docker.io and docker-compose" || return 1
     fi
     timeout 20 docker info >/dev/null 2>&1 || {
-        missing "the Docker engine does not answer: start dockerd, and let $(id -un) use it" || return 1
+        missing "the Docker engine does not respond: start dockerd, and let $(id -un) use it" || return 1
     }
     if docker compose version >/dev/null 2>&1; then
         COMPOSE=(docker compose)
@@ -139,7 +154,7 @@ fresh_disk() {
         if [ "$3" = ram ]; then
             truncate -s "$2G" "$FRESH_FILE"
         else
-            dd if=/dev/zero of="$FRESH_FILE" bs=4M count=$(($2 * 256)) oflag=direct status=none || die "no room for a disk of $2 GiB in $below"
+            dd if=/dev/zero of="$FRESH_FILE" bs=4M count=$(($2 * 256)) oflag=direct status=none || die "not enough space for a disk of $2 GiB in $below"
         fi
     fi
     FRESH_DIR=$1

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# What a file costs a metadata node: memory for each file of one chunk, rates of commands, and how long a start takes, of the state
-# alone and of a real node. Fails if that needs more than 600 bytes for each of a million files or more.
+# Measures a metadata node: memory per single-chunk file, command rates and start-up time, for the state machine alone
+# and for a real node. With a million files or more, fails if a file needs more than 600 bytes.
 #
 #   scripts/meta-memory.sh [FILES] [--peer moosefs]     default: 1,000,000 files, some minutes
 #
-#   --peer moosefs   also the master of MooseFS, by the second 100,000 files that are made through its mount (needs root and Debian's packages)
+#   --peer moosefs   also measure the MooseFS master, over the second 100,000 files created (needs root)
 . "$(dirname "$0")/lib.sh"
 
 FILE_BYTES_MAX=600
@@ -23,7 +23,7 @@ done
 need_toolchain
 have python3 || need_pkg python3 python3
 # Builds the whole workspace, so that the dependencies that are already built can be reused.
-[ -n "${NO_BUILD:-}" ] || cargo build --quiet --release --locked --workspace --bins --example memory
+[ -n "${NO_BUILD:-}" ] || cargo build --quiet --profile "$BUILD_PROFILE" --locked --workspace --bins --example memory
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-memory)
 node=
@@ -46,13 +46,13 @@ begun=$EPOCHREALTIME
 "$BIN/dfs-meta" "${me[@]}" --listen "$address" >"$base/log" 2>&1 &
 node=$!
 until "$BIN/dfsctl" --meta "$address" --deadline 1s ls / >/dev/null 2>&1; do
-    kill -0 "$node" 2>/dev/null || die "the node has ended: $(tail -n 3 "$base/log")"
+    kill -0 "$node" 2>/dev/null || die "the node exited: $(tail -n 3 "$base/log")"
     [ $((EPOCHSECONDS - ${begun%[.,]*})) -lt 600 ] || die "the node does not serve: $(tail -n 3 "$base/log")"
 done
-row "a real node lists its root after, s" "$(python3 -c "print(round($EPOCHREALTIME - $begun, 2))")"
+row "start-up time of a real node, s" "$(python3 -c "print(round($EPOCHREALTIME - $begun, 2))")"
 each=$(($(resident "$node") / files))
-row "all its memory for each file, bytes" $each
-# With fewer files, the memory of an empty node weighs too much.
+row "resident memory per file, bytes" $each
+# With fewer files, the memory of an empty node dominates.
 [ "$files" -lt 1000000 ] || [ $each -le $FILE_BYTES_MAX ] || die "a file takes $each bytes of memory, more than $FILE_BYTES_MAX"
 
 if [ -n "$peer" ]; then
@@ -79,5 +79,5 @@ P
     make 0
     before=$(resident "$master")
     make 100
-    row "memory of the master of MooseFS, bytes a file" $((($(resident "$master") - before) / 100000))
+    row "MooseFS master memory per file, bytes" $((($(resident "$master") - before) / 100000))
 fi

@@ -4,7 +4,7 @@
 #   scripts/quickstart.sh [MOUNTPOINT] [--dir DIR]   builds, starts, mounts (default ./.dfs/mnt, data in ./.dfs)
 #   scripts/quickstart.sh --down [--dir DIR]         unmounts and stops; the data stays
 #
-# Run it again at any time: what runs already is left as it is.
+# The script is idempotent: processes that are already running are left alone.
 . "$(dirname "$0")/lib.sh"
 
 dir=$ROOT/.dfs
@@ -33,7 +33,7 @@ say "Preparing this machine"
 need_toolchain
 can_mount || die "without FUSE there is nothing to mount; dfsctl dev up without --mount still works"
 
-say "Building (the first time takes some minutes)"
+say "Building (the first time takes a few minutes)"
 build
 
 say "Starting one metadata node, three storage nodes and a mount"
@@ -54,16 +54,16 @@ cmp README.md "$back/README.md"
 diff -r docs "$back/docs"
 count=$(find "$tree" -type f | wc -l)
 size=$(du -sh --apparent-size "$tree" | cut -f1)
-note "$count files, $size, went in and came out identical"
-note "sha256 of one, as stored: $(getfattr --only-values -n user.dfs.sha256 "$tree/README.md" 2>/dev/null || sha256sum <"$tree/README.md" | cut -d' ' -f1)"
+note "$count files, $size, copied in and out, and verified"
+note "SHA-256 of README.md: $(getfattr --only-values -n user.dfs.sha256 "$tree/README.md" 2>/dev/null || sha256sum <"$tree/README.md" | cut -d' ' -f1)"
 
 "$BIN/dfsctl" wait healthy --timeout 30s --meta "$(. "$dir/env" && printf %s "$DFS_META_ADDRS")"
 
-say "Your cluster runs"
+say "Your cluster is running"
 cat <<TEXT
     your files          ls $mount
-    its health          . $dir/env && dfsctl status
-    kill something      dfsctl dev kill storage-2 --dir $dir    (and look: everything still works)
-    bring it back       dfsctl dev start storage-2 --dir $dir
+    cluster health      . $dir/env && dfsctl status
+    kill a node         dfsctl dev kill storage-2 --dir $dir    (files stay readable and writable)
+    restart the node    dfsctl dev start storage-2 --dir $dir
     stop everything     scripts/quickstart.sh --down --dir $dir
 TEXT

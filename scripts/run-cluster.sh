@@ -10,7 +10,7 @@
 #             at /mnt/dfs                                     down -v  remove the volumes with the data as well
 #
 # The base image is debian or ubuntu of this machine's release, so that the programs find the C library that they were built
-# with: an image that is here already, else one that can be pulled, else one made with debootstrap.
+# with: a local image if there is one, else a pulled one, else one created with debootstrap.
 . "$(dirname "$0")/lib.sh"
 
 usage() { sed -n '2,15s/^# \{0,1\}//p' "$0"; }
@@ -90,7 +90,7 @@ mirror() {
 
 make_base() {
     local codename=$1 tarball=$TARGET/cache/base-$1.tar root url
-    say "No $codename image here and none to be pulled: making one with debootstrap (once)"
+    say "Cannot find or pull a $codename image: creating one with debootstrap (once)"
     if [ ! -s "$tarball" ]; then
         need_pkg debootstrap debootstrap
         url=$(mirror "$codename")
@@ -118,7 +118,7 @@ make_image() {
     rm -rf "$context"
     mkdir -p "$context/bin"
     for program in dfs-meta dfs-storage mount-dfs dfsctl; do
-        # Without debug information, the copy has a fifth of the size.
+        # Stripping keeps the image small.
         if have strip; then strip -o "$context/bin/$program" "$BIN/$program"; else cp "$BIN/$program" "$context/bin/"; fi
     done
     ln -s mount-dfs "$context/bin/mount.dfs"
@@ -196,14 +196,14 @@ wait_for() {
         if [ $SECONDS -ge $limit ]; then
             compose ps >&2 || true
             compose logs --tail=15 >&2 || true
-            die "$what: not in time; see scripts/run-cluster.sh logs"
+            die "$what: timed out; see scripts/run-cluster.sh logs"
         fi
         sleep 0.3
     done
 }
 
 all_alive() { [ "$(alive)" -ge "$storages" ]; }
-mount_answers() { docker exec dfs-client timeout 5 sh -c "mountpoint -q $mount_in_client && ls $mount_in_client" >/dev/null 2>&1; }
+mount_responds() { docker exec dfs-client timeout 5 sh -c "mountpoint -q $mount_in_client && ls $mount_in_client" >/dev/null 2>&1; }
 
 up() {
     local detach='' make=''
@@ -219,17 +219,17 @@ up() {
     if [ -n "$make" ] || ! docker image inspect "$image" >/dev/null 2>&1; then make_image; fi
     [ -z "$client" ] || [ -c /dev/fuse ] || die "a client container needs /dev/fuse: modprobe fuse"
     write_compose
-    ((replication == 3)) || note "$storages storage nodes cannot hold 3 copies: replication is $replication"
+    ((replication == 3)) || note "$storages storage nodes cannot hold 3 replicas: replication is $replication"
     say "Starting $metas metadata and $storages storage containers${client:+ and a client}"
     compose up -d --remove-orphans
     wait_for 60 "$storages storage nodes are alive" all_alive
     in_cluster wait healthy --timeout 60s
-    [ -z "$client" ] || wait_for 30 "the client's mount answers" mount_answers
+    [ -z "$client" ] || wait_for 30 "the client's mount responds" mount_responds
     in_cluster status
-    say "The cluster runs"
-    [ -z "$client" ] || note "its files          docker exec -it dfs-client ls $mount_in_client"
-    note "its health         docker exec dfs-meta-1 dfsctl --meta $(meta_addresses) status"
-    note "its end            scripts/run-cluster.sh down"
+    say "The cluster is running"
+    [ -z "$client" ] || note "files              docker exec -it dfs-client ls $mount_in_client"
+    note "health             docker exec dfs-meta-1 dfsctl --meta $(meta_addresses) status"
+    note "stop               scripts/run-cluster.sh down"
     [ -n "$detach" ] || exec "${COMPOSE[@]}" --project-name "$project" --file "$work/docker-compose.yml" logs -f
 }
 

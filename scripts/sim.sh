@@ -4,12 +4,12 @@
 #   scripts/sim.sh [N=500] [--from SEED] [--jobs J]     seeds SEED to SEED+N-1, J at a time (default: one per processor)
 #   scripts/sim.sh --reproduce SEED                     a single seed, with a trace of everything that happens
 #
-# Exit code 0: every promise was kept. 3: some were broken; each is reported with its seed.
+# Exit code 0: all guarantees held. 3: some were violated; each violation is reported with its seed.
+: "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
 need_toolchain
-# Builds all programs, so that the dependencies that are already built can be reused.
-cargo build --release --workspace --bins --quiet
+build_all --quiet
 case " $* " in
 *" --reproduce "* | *" --only "* | *" --jobs "*) exec "$BIN/sim" "$@" ;;
 *) exec "$BIN/sim" --jobs "$(nproc)" "$@" ;;

@@ -3,23 +3,24 @@
 # process is monitored, a copy of all of /usr/share, and repeated tests of failures.
 #
 #   scripts/soak.sh [ROUNDS=5]
+: "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
 rounds=${1:-5}
 need_toolchain
 need_cargo_tool cargo-nextest cargo-nextest
 can_mount || die "the tests need FUSE"
-build
+build_all
 
 say "A file of ${DFS_TEST_BIG_GIB:=5} GiB"
 export DFS_TEST_BIG_GIB
-cargo nextest run --release --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(memory::)'
+cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(memory::)'
 
 say "A tree: ${DFS_TEST_TREE:=/usr/share}"
 export DFS_TEST_TREE
-cargo nextest run --release --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(cp_tree::a_real_tree)'
+cargo nextest run --cargo-profile "$BUILD_PROFILE" --profile soak --workspace --no-capture -E 'package(dfs-tests) and test(cp_tree::real_tree)'
 
 for round in $(seq "$rounds"); do
     say "Failures, round $round of $rounds"
-    cargo nextest run --release --workspace -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'
+    cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace -E 'package(dfs-tests) and test(/^(failures|restart|dev|full)::/)'
 done

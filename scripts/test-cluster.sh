@@ -33,7 +33,7 @@ docker kill dfs-storage-3 >/dev/null
 docker wait dfs-storage-3 >/dev/null
 docker start dfs-storage-3 >/dev/null
 client touch /tmp/enough
-wait "$busy" || die "a program on the mount saw an error while storage containers restarted"
+wait "$busy" || die "a process on the mount saw an error while storage containers restarted"
 
 say "Killing the metadata leader's container"
 # The repair is still in progress, so status returns an error code.
@@ -42,7 +42,7 @@ docker kill "dfs-$leader" >/dev/null
 client sh -c 'cp /tmp/in /mnt/dfs/after && cmp /tmp/in /mnt/dfs/after'
 docker start "dfs-$leader" >/dev/null
 
-say "A client that starts anew finds everything, complete"
+say "Restarting the client and verifying all files"
 meta wait healthy --timeout 60s
 docker restart -t 10 dfs-client >/dev/null
 for _ in $(seq 100); do
@@ -52,7 +52,7 @@ done
 client sh -c 'cmp /tmp/in /mnt/dfs/random && cmp /tmp/in /mnt/dfs/after && diff -r --no-dereference /usr/bin /mnt/dfs/bin' ||
     die "files differ after the restart of the client"
 
-say "Ending"
+say "Stopping the cluster"
 scripts/run-cluster.sh down -v
 trap - EXIT
 ! docker ps -a --format '{{.Names}}' | grep -E '^dfs-(meta|storage|client)' || die "containers are left behind"

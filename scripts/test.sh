@@ -3,16 +3,29 @@
 # installs what it needs. A step that this machine cannot run (no FUSE, no Docker engine) fails if CI=true. Otherwise it
 # is skipped with a message.
 #
-#   scripts/test.sh [STEP...]     all steps, or only those named: fmt clippy deny doc build test sim posix analytics
+#   scripts/test.sh               the full gate
+#   scripts/test.sh quick         the edit-test loop, unoptimized: fmt, clippy, unit tests and a cluster smoke test
+#   scripts/test.sh STEP...       only these steps of the gate: fmt clippy deny doc build test sim posix analytics
 #                                 quickstart containers bench memory
+if [ "$*" = quick ]; then
+    BUILD_PROFILE=dev
+    set -- fmt clippy build unit smoke
+fi
+: "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib.sh"
 
 steps=(fmt clippy deny doc build test sim posix analytics quickstart containers bench memory)
+quick_steps=(unit smoke)
+
+nextest() {
+    need_cargo_tool cargo-nextest cargo-nextest
+    cargo nextest run --cargo-profile "$BUILD_PROFILE" --workspace --locked "$@"
+}
 
 step_fmt() { cargo fmt --all --check; }
 
 # The same profile everywhere, so that the dependencies are built only once.
-step_clippy() { cargo clippy --release --workspace --all-targets --locked -- -D warnings; }
+step_clippy() { cargo clippy --profile "$BUILD_PROFILE" --workspace --all-targets --locked -- -D warnings; }
 
 step_deny() {
     need_cargo_tool cargo-deny cargo-deny
@@ -25,12 +38,19 @@ step_deny() {
     fi
 }
 
-step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --workspace --no-deps --locked --quiet; }
+step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" --workspace --no-deps --locked --quiet; }
 
 step_build() { build --locked; }
 
+step_unit() { nextest --lib --bins; }
+
+# Real clusters and mounts: file contents at all boundary sizes, dfsctl, and the death of each kind of node.
+step_smoke() {
+    can_mount || return 0
+    nextest --test cluster -E 'test(/^basic_io::/) or test(upload_list_download_delete) or test(dies_during_copy)'
+}
+
 step_test() {
-    need_cargo_tool cargo-nextest cargo-nextest
     can_mount || return 0
     # Programs that the tests need, apart from the basic ones.
     have diff || need_pkg diff diffutils
@@ -46,12 +66,12 @@ step_test() {
     # For tests that use network namespaces and small disks.
     have ip || need_pkg ip iproute2
     have mkfs.ext4 || need_pkg mkfs.ext4 e2fsprogs
-    cargo nextest run --release --workspace --locked
+    nextest
 }
 
 step_posix() {
     can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "pjdfstest needs root, who may change users" || return 0
+    [ "$(id -u)" = 0 ] || missing "pjdfstest needs root to switch users" || return 0
     scripts/pjdfstest.sh
     scripts/fsx.sh 1500 1 2 3 4
 }
@@ -82,21 +102,19 @@ step_containers() {
 
 step_bench() {
     can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "the benchmark needs root, who may drop the page cache" || return 0
+    [ "$(id -u)" = 0 ] || missing "the benchmark needs root to drop the page cache" || return 0
     scripts/bench.sh --smoke
 }
 
 step_memory() { scripts/meta-memory.sh; }
 
 for step; do
-    [[ " ${steps[*]} " = *" $step "* ]] || die "unknown step $step; known: ${steps[*]}"
+    [[ " ${steps[*]} ${quick_steps[*]} " = *" $step "* ]] || die "unknown step $step; expected quick, or some of: ${steps[*]}"
 done
 [ $# -eq 0 ] || steps=("$@")
 need_toolchain
-# Incremental compilation does not speed up a clean build, but takes a fifth of its time. Fewer and larger codegen units
-# save another tenth on two processors. With less optimization, our own packages build in less than half the time. The
-# tests are hardly slower, because most of the computation is done by the dependencies.
-! in_ci || export CARGO_INCREMENTAL=0 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=4 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_OPT_LEVEL=1
+# Incremental compilation adds a fifth to the time of a clean build. Fewer and larger codegen units save another tenth.
+! in_ci || export CARGO_INCREMENTAL=0 CARGO_PROFILE_GATE_CODEGEN_UNITS=4
 begun=$SECONDS
 for step in "${steps[@]}"; do
     say "$step"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs MooseFS from Debian's packages for comparison: one master, three chunk servers, three copies, one mount.
+# Runs MooseFS from Debian's packages for comparison: one master, three chunk servers, three replicas, one mount.
 #
 #   scripts/peers/moosefs.sh start DIR | remount DIR | stop DIR
 #
@@ -10,8 +10,8 @@
 #
 #   PEER_SERVERS=N   number of chunk servers (default 3)
 #   PEER_SYNC=no     use Debian's default configuration, without the two syncs
-#   PEER_FAST=1      repair as fast as possible: no delay after the start, many concurrent copies, and servers that
-#                    hang are given up after two seconds
+#   PEER_FAST=1      repair as fast as possible: no delay after the start, many concurrent transfers, and servers that
+#                    hang time out after two seconds
 . "$(dirname "$0")/../lib.sh"
 
 verb=${1:?start, remount or stop}

@@ -62,11 +62,11 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_LOCAL_LOCKS")]
     pub(crate) local_locks: bool,
     /// Maximum staleness of cached names and attributes; 0 or none disables caching
-    #[arg(long, env = "DFS_CACHE", value_name = "SECONDS", default_value = "1")]
+    #[arg(long, env = "DFS_ATTR_TIMEOUT", value_name = "SECONDS", default_value = "1")]
     pub(crate) attr_timeout: DurationOrNone,
     /// Interval between background commits of O_APPEND data; 0 or none commits only on close and
     /// fsync
-    #[arg(long, env = "DFS_COMMIT", value_name = "SECONDS", default_value = "30")]
+    #[arg(long, env = "DFS_COMMIT_INTERVAL", value_name = "SECONDS", default_value = "30")]
     pub(crate) commit_interval: DurationOrNone,
     /// Whether data written by a killed process is committed (keep), or discarded unless it was appended (discard, the
     /// default with --write-once)
@@ -86,7 +86,7 @@ pub(crate) struct Args {
     #[arg(long, env = "DFS_RUN_DIR", value_name = "DIR")]
     pub(crate) run_dir: Option<PathBuf>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics; each mount needs its own address
-    #[arg(long, env = "DFS_METRICS", value_name = "IP:PORT")]
+    #[arg(long, env = "DFS_METRICS_LISTEN", value_name = "IP:PORT")]
     pub(crate) metrics_listen: Option<SocketAddr>,
     /// Log to this file; a background mount has no log otherwise
     #[arg(long, env = "DFS_LOG_FILE", value_name = "FILE")]
@@ -121,14 +121,14 @@ pub(crate) struct Args {
 const USAGE: &str = "mount.dfs META[,META...][:/PATH] MOUNTPOINT [-o OPTION[=VALUE],...] [OPTIONS]";
 
 const AFTER_HELP: &str = "Mount options (-o):
-  ro, rw, remount, write_once, allow_other, noallow_other, default_permissions, cache=SECONDS|none,
-  commit=SECONDS|none, killed=discard|keep, mem=SIZE (--memory), timeout=TIME (--deadline), and every long flag above by its name;
+  ro, rw, remount, write_once, allow_other, noallow_other, default_permissions, attr_timeout=SECONDS|none,
+  commit_interval=SECONDS|none, killed=discard|keep, mem=SIZE (--memory), timeout=TIME (--deadline), and every long flag above by its name;
   noatime, nodev, dev, nosuid, suid, noexec, exec, nosymfollow, sync, async go to the kernel;
   defaults, _netdev, nofail, auto, noauto, user, x-* and the like are accepted.
 
 Examples:
   mount.dfs meta1:4001,meta2:4001,meta3:4001 /mnt/dfs
-  mount -t dfs meta1:4001:/projects/moon /mnt/moon -o ro,cache=60
+  mount -t dfs meta1:4001:/projects/moon /mnt/moon -o ro,attr_timeout=60
   meta1:4001,meta2:4001:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0   (in /etc/fstab)";
 
 /// The flag that `-o ro` translates to.
@@ -478,9 +478,9 @@ mod tests {
     #[test]
     fn options_are_accepted_in_any_position() {
         for line in [
-            "a:1,b:2 /m -o ro,cache=5",
-            "-o ro -ocache=5 a:1,b:2 /m",
-            "a:1,b:2 /m -o rw,ro,_netdev,nofail,x-systemd.automount,cache=5 -sn",
+            "a:1,b:2 /m -o ro,attr_timeout=5",
+            "-o ro -oattr_timeout=5 a:1,b:2 /m",
+            "a:1,b:2 /m -o rw,ro,_netdev,nofail,x-systemd.automount,attr_timeout=5 -sn",
         ] {
             let args = parse(line).expect(line);
             assert_eq!(args.client.meta, ["a:1", "b:2"], "{line}");
@@ -497,7 +497,7 @@ mod tests {
     #[test]
     fn every_flag_is_a_mount_option() {
         let args =
-            parse("a:1 /m --cache 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,cache=none -f")
+            parse("a:1 /m --attr-timeout 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,attr_timeout=none -f")
                 .expect("good");
         assert_eq!(args.client.memory.0, 64 << 20);
         assert_eq!(args.client.deadline.0, Duration::from_secs(7));
@@ -602,7 +602,7 @@ mod tests {
             std::fs::write(dir.path().join(name), text).expect("write");
             dir.path().join(name).display().to_string()
         };
-        let first = file("a", "cache = \"7\"");
+        let first = file("a", "attr_timeout = \"7\"");
         let second = file("b", "no configuration");
         for rest in [
             format!("--config {second} a:1 /m"),
@@ -628,8 +628,8 @@ mod tests {
     fn usage_errors_name_the_argument() {
         assert!(message("a:1 /m -o ro,bogus=1").contains("bogus=1"));
         assert!(message("a:1 /m -o ro=1").contains("ro=1"));
-        assert!(message("a:1 /m -o cache").contains("needs a value"));
-        assert!(message("a:1 /m -o cache=soon").contains("soon"));
+        assert!(message("a:1 /m -o attr_timeout").contains("needs a value"));
+        assert!(message("a:1 /m -o attr_timeout=soon").contains("soon"));
         assert!(message("a:1 /m -o log=dfs_client=loud").contains("dfs_client=loud"));
         assert!(message("nonsense /m").contains("nonsense"));
         assert!(message("/m").contains("no metadata node"));

@@ -26,7 +26,7 @@ use crate::config::{self, Args};
 const READY_BYTE: u8 = 0;
 /// Environment variables that pass the role and the mount point to a child process.
 const ROLE_VARIABLE: &str = "DFS_MOUNT_ROLE";
-const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_PLACE";
+const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_POINT";
 /// Path of the running binary.
 pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
 

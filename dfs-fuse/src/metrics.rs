@@ -52,10 +52,10 @@ fn registry(source: StatusSource) -> Registry {
         collector.gauge("dfs_mount_avoided_nodes", help, source.dfs.avoided_nodes());
         let commits = source.fs.commit_stats();
         let help = "Successful file commits";
-        collector.counter("dfs_mount_publications", help, count(&commits.succeeded));
+        collector.counter("dfs_mount_commits", help, count(&commits.succeeded));
         let help = "Failed file commits: an application got an error, or data was lost";
         collector.counter(
-            "dfs_mount_publication_failures",
+            "dfs_mount_commit_failures",
             help,
             count(&commits.failed),
         );

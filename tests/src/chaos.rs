@@ -159,7 +159,7 @@ pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
         cluster.small_disk(name, bytes)?;
     }
     cluster.start_all().context("start")?;
-    let options = format!("cache=0,timeout={}s", DEADLINE.as_secs());
+    let options = format!("attr_timeout=0,timeout={}s", DEADLINE.as_secs());
     let mounts = vec![
         cluster.mount_with(&options)?,
         cluster.mount_supervised(&options)?,

@@ -216,7 +216,7 @@ async fn lost_create_race_blocks_upgrade()
         .expect_err("it would be lost")
         .to_string();
     assert!(
-        refused.contains("empty new file") && refused.contains("restart that program"),
+        refused.contains("empty new file") && refused.contains("restart that process"),
         "{refused}"
     );
     mount.close(empty).await;

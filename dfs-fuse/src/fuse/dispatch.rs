@@ -159,7 +159,7 @@ impl RequestStats {
         let outcome = if error.is_unexpected() {
             "failed"
         } else {
-            "refused"
+            "rejected"
         };
         self.errors
             .get_or_create(&[("operation", operation), ("outcome", outcome)])

@@ -543,10 +543,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
-            1) ln -s /bin/sh next; say '"Ready"'; say "{\"Next\":\"$PWD/next\"}" ;;
+            1) ln -s /bin/sh next; say '"Ready"'; say "{\"Upgrade\":\"$PWD/next\"}" ;;
             2) rm next; echo nonsense > next; say '"Ready"' ;;
-            3) say '"Ready"'; say "{\"Next\":\"$PWD/next\"}" ;;
-            4) say '"Ended"' ;;
+            3) say '"Ready"'; say "{\"Upgrade\":\"$PWD/next\"}" ;;
+            4) say '"Unmounted"' ;;
             esac"#;
         supervisor(dir.path(), script)
             .supervise()
@@ -601,10 +601,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
-            1) say '"Ready"'; say '{"Next":"/bin/sh"}' ;;
+            1) say '"Ready"'; say '{"Upgrade":"/bin/sh"}' ;;
             2) ;;
             3) say '"Serving"' ;;
-            4) say '"Ended"' ;;
+            4) say '"Unmounted"' ;;
             esac"#;
         supervisor(dir.path(), script)
             .supervise()

@@ -111,7 +111,7 @@ groups:
         annotations:
           summary: "Programs get errors from the mount at {{ $labels.instance }}"
       - alert: DfsMountLosesChanges
-        expr: increase(dfs_mount_publication_failures_total[10m]) > 0
+        expr: increase(dfs_mount_commit_failures_total[10m]) > 0
         labels:
           severity: ticket
         annotations:

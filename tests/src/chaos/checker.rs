@@ -20,7 +20,7 @@ pub(super) fn expected_logs() -> ExpectedLogs {
         "No space left",
         "the disk is full",
         "Input/output error",
-        "the process that served the mount died",
+        "the FUSE server died; restarting it",
         // A mount that starts during a fault may not reach the cluster. It is started again.
         "cannot reach the cluster",
     ];

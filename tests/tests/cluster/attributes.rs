@@ -17,7 +17,7 @@ use dfs_tests::{
 #[test]
 fn closing_an_empty_new_file_changes_no_times() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("cache=none")?;
+    let mount = cluster.mount_with("attr_timeout=none")?;
     for (name, options) in [
         (
             "read",
@@ -48,7 +48,7 @@ fn closing_an_empty_new_file_changes_no_times() -> Result<()> {
 #[test]
 fn attributes_do_not_change_at_close() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("cache=none")?;
+    let mount = cluster.mount_with("attr_timeout=none")?;
     let path = mount.join("f");
     for (round, length) in [10, CHUNK + 1, 3, 3].into_iter().enumerate() {
         let mut file = File::options()

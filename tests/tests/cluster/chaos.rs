@@ -120,8 +120,8 @@ struct PartitionedCluster {
 
 fn sides() -> Result<PartitionedCluster> {
     let mut cluster = Cluster::builder().metas(3).machines(2).faults().start()?;
-    let few = cluster.mount_with("cache=0,timeout=3s")?;
-    let many = cluster.mount_with("cache=0,timeout=3s")?;
+    let few = cluster.mount_with("attr_timeout=0,timeout=3s")?;
+    let many = cluster.mount_with("attr_timeout=0,timeout=3s")?;
     files::write(&many.join("f"), b"old")?;
     ensure!(fs::read(few.join("f"))? == b"old");
     let leader = cluster.leader()?;

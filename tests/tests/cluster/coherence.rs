@@ -385,7 +385,7 @@ fn failover_only_invalidates_the_cache() -> Result<()> {
 #[test]
 fn short_and_zero_attribute_timeouts_are_honored() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let mount = cluster.mount_with("cache=none")?;
+    let mount = cluster.mount_with("attr_timeout=none")?;
     files::write(&mount.join("f"), b"x")?;
     ensure!(report(&mount)?["cache"] == "brief");
     let request_count = requests(&mount, || {

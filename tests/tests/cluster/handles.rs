@@ -372,7 +372,7 @@ fn appends_are_committed_in_the_background() -> Result<()> {
         .meta_flag("--session-lease", "12s")
         .faults()
         .start()?;
-    let mut dying = cluster.mount_with("commit=1")?;
+    let mut dying = cluster.mount_with("commit_interval=1")?;
     let other = cluster.mount()?;
     let (mut tee, mut log) = appender(&dying.join("log"))?;
     let mut written = Vec::new();
@@ -397,7 +397,7 @@ fn appends_are_committed_in_the_background() -> Result<()> {
 #[test]
 fn appends_continue_while_storage_is_down() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount_with("commit=1,timeout=8s")?;
+    let mount = cluster.mount_with("commit_interval=1,timeout=8s")?;
     let path = mount.join("log");
     let (mut tee, mut log) = appender(&path)?;
     log.write_all(b"one ")?;
@@ -409,7 +409,7 @@ fn appends_continue_while_storage_is_down() -> Result<()> {
     }
     log.write_all(b"two ")?;
     let has_failed = || {
-        fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("not published yet"))
+        fs::read_to_string(mount.process().log()).is_ok_and(|log| log.contains("background commit failed"))
     };
     wait::until("the commit has failed", has_failed)?;
     cluster.start_all()?;

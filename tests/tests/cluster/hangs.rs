@@ -106,7 +106,7 @@ fn prepare(mount: &Mount) -> Result<()> {
 
 /// A mount with empty caches, on a tree that contains something for each of the programs.
 fn mount(cluster: &mut Cluster) -> Result<Mount> {
-    let mut mount = cluster.mount_with(&format!("timeout={}s,cache=none", TIMEOUT.as_secs()))?;
+    let mut mount = cluster.mount_with(&format!("timeout={}s,attr_timeout=none", TIMEOUT.as_secs()))?;
     prepare(&mount)?;
     mount.remount()?;
     Ok(mount)
@@ -211,7 +211,7 @@ fn all_can_be_killed(role: &str) -> Result<()> {
         .faults()
         .meta_flag("--session-lease", "60s")
         .start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},cache=none"))?;
+    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},attr_timeout=none"))?;
     prepare(&mount)?;
     mount.remount()?;
     let mut programs = programs(&mount)?;
@@ -358,7 +358,7 @@ fn attributes_of_a_file_that_grows_do_not_wait_for_storage() -> Result<()> {
 #[test]
 fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
-    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},cache=none,mem=64M"))?;
+    let mut mount = cluster.mount_with(&format!("timeout={FOREVER},attr_timeout=none,mem=64M"))?;
     prepare(&mount)?;
     mount.remount()?;
     let now = wait::until_some("the mount serves", || {

@@ -155,7 +155,7 @@ fn until_they_agree(cluster: &Cluster, leader: &str) -> Result<()> {
 fn metrics_agree_with_status() -> Result<()> {
     let (mut cluster, addresses) = cluster()?;
     let at_mount = address(&cluster, 9)?;
-    let mount = cluster.mount_with(&format!("metrics={at_mount}"))?;
+    let mount = cluster.mount_with(&format!("metrics_listen={at_mount}"))?;
     let content = noise(1, 2 * CHUNK);
     files::write(&mount.join("f"), &content)?;
     ensure!(fs::read(mount.join("f"))? == content);
@@ -169,9 +169,9 @@ fn metrics_agree_with_status() -> Result<()> {
     let bytes = content.len() as f64;
     ensure!(page.get("dfs_mount_written_bytes_total")? == bytes + 1.0);
     ensure!(page.get("dfs_mount_read_bytes_total")? >= bytes);
-    ensure!(page.get("dfs_mount_publications_total")? >= 2.0);
+    ensure!(page.get("dfs_mount_commits_total")? >= 2.0);
     ensure!(
-        page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"refused\"}")?
+        page.get("dfs_mount_operation_errors_total{operation=\"rmdir\",outcome=\"rejected\"}")?
             == 1.0
     );
     let stored = |name: &str| MetricsPage::fetch(&addresses[name])?.get("dfs_storage_written_bytes_total");
@@ -311,7 +311,7 @@ fn a_server_works_while_its_address_for_metrics_is_taken() -> Result<()> {
 #[test]
 fn metrics_of_a_mount_survive_its_process() -> Result<()> {
     let expected = [
-        "the process that served the mount died",
+        "the FUSE server died; restarting it",
         "retries until the address is free",
     ];
     let cluster = expected
@@ -319,7 +319,7 @@ fn metrics_of_a_mount_survive_its_process() -> Result<()> {
         .fold(Cluster::builder(), |builder, line| builder.expect_log(line))
         .start()?;
     let address = address(&cluster, 9)?;
-    let mount = DaemonMount::start(&cluster, "m", &format!("metrics={address}"))?;
+    let mount = DaemonMount::start(&cluster, "m", &format!("metrics_listen={address}"))?;
     let until_restarts = |count: f64| {
         wait::until("the process serves metrics", || {
             MetricsPage::fetch(&address).is_ok_and(|page| {
@@ -337,7 +337,7 @@ fn metrics_of_a_mount_survive_its_process() -> Result<()> {
     until_restarts(2.0)?;
 
     // A mount whose address is taken works, and serves metrics once it can.
-    let other = DaemonMount::start(&cluster, "other", &format!("metrics={address}"))?;
+    let other = DaemonMount::start(&cluster, "other", &format!("metrics_listen={address}"))?;
     files::write(&other.join("f"), b"x")?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;

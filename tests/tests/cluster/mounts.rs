@@ -454,7 +454,7 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
     files::run("umount", &[text(&place)])?;
     // A line of fstab in a separate file. Spaces are written as \040 there.
     let fstab = cluster.dir().join("fstab");
-    let options = "_netdev,nofail,user,noexec,x-systemd.automount,x-systemd.idle-timeout=60,cache=5,timeout=10s";
+    let options = "_netdev,nofail,user,noexec,x-systemd.automount,x-systemd.idle-timeout=60,attr_timeout=5,timeout=10s";
     let blank = text(&place).replace(' ', "\\040");
     fs::write(&fstab, format!("{source} {blank} dfs {options} 0 0\n"))?;
     files::run("mount", &["-T", text(&fstab), text(&place)])?;

@@ -29,10 +29,10 @@ use rustix::{
 
 /// Log messages about a server killed by a test, and about what was lost with it.
 const DIED: [&str; 4] = [
-    "the process that served the mount died",
-    "was lost when the process that served the mount ended",
-    "what was written to a file and not published is lost",
-    "the process that was asked before has died",
+    "the FUSE server died; restarting it",
+    "data was lost when the FUSE server died",
+    "uncommitted data was lost:",
+    "the previous FUSE server died during this request",
 ];
 
 /// How long `dfsctl mount status` waits for the next process before it reports a mount as dead.
@@ -406,7 +406,7 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
     let cluster = DIED.iter().fold(Cluster::builder(), |builder, words| {
         builder.expect_log(words)
     });
-    let cluster = cluster.expect_log("the next entry is unknown").start()?;
+    let cluster = cluster.expect_log("the directory offset is no longer valid").start()?;
     let mount = DaemonMount::start(&cluster, "m", "")?;
     let dir = mount.join("d");
     fs::create_dir(&dir)?;
@@ -449,7 +449,7 @@ fn a_directory_is_read_and_emptied_while_the_process_is_replaced() -> Result<()>
 #[test]
 fn appends_continue_after_crash_with_dirty_data() -> Result<()> {
     let cluster = cluster()?;
-    let mount = DaemonMount::start(&cluster, "m", "commit=0")?;
+    let mount = DaemonMount::start(&cluster, "m", "commit_interval=0")?;
     // Queried before the log is open, because this starts a process.
     let before = mount.server()?;
     let mut log = OpenOptions::new()
@@ -534,7 +534,7 @@ fn lossy_upgrade_is_rejected() -> Result<()> {
     let server = mount.server()?;
     let rejected = upgrade(mount.path())?;
     ensure!(
-        rejected.code != 0 && rejected.stderr.contains("without a name"),
+        rejected.code != 0 && rejected.stderr.contains("an unlinked file is open"),
         "{rejected:?}"
     );
     ensure!(mount.server()? == server);
@@ -549,7 +549,7 @@ fn lossy_upgrade_is_rejected() -> Result<()> {
     fs::remove_file(&path)?;
     let rejected = upgrade(mount.path())?;
     ensure!(
-        rejected.code != 0 && rejected.stderr.contains("without a name"),
+        rejected.code != 0 && rejected.stderr.contains("an unlinked file is open"),
         "{rejected:?}"
     );
     drop(unwritten);
@@ -584,7 +584,7 @@ fn upgrade_without_cluster_is_rejected_without_loss() -> Result<()> {
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     let why = String::from_utf8_lossy(&rejected.stderr);
     ensure!(
-        !rejected.status.success() && why.contains("the cluster does not answer"),
+        !rejected.status.success() && why.contains("the cluster is unreachable"),
         "{why}"
     );
     wait::until("it works again", || fs::read_dir(mount.path()).is_ok())?;
@@ -645,7 +645,7 @@ fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
     }
     let rejected = program::dfsctl(&["mount", "upgrade", mount.path().to_str().context("text")?])?;
     ensure!(
-        rejected.code != 0 && rejected.stderr.contains("cannot publish the files"),
+        rejected.code != 0 && rejected.stderr.contains("cannot commit the files"),
         "{rejected:?}"
     );
     cluster.start_all()?;
@@ -661,9 +661,9 @@ fn upgrade_without_storage_is_rejected_without_loss() -> Result<()> {
 #[test]
 fn failed_upgrade_keeps_old_binary() -> Result<()> {
     let output_text = [
-        "cannot serve the mount",
-        "to serve the mount",
-        "talks to the kernel in a different way",
+        "upgrade failed",
+        "the FUSE server failed", "restart failed",
+        "negotiates different FUSE features",
         DIED[0],
     ];
     let cluster = output_text
@@ -693,11 +693,11 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
     // files and then finds that the mount was created with other settings; and a file that is not
     // executable.
     for (next, why) in [
-        ("#!/bin/sh\nexit 3\n", "without a message"),
+        ("#!/bin/sh\nexit 3\n", "without an error message"),
         (&wrapped("--unheard-of"), "unheard-of"),
         (
             &wrapped("-o local_locks"),
-            "talks to the kernel in a different way",
+            "negotiates different FUSE features",
         ),
         ("no program", "cannot start"),
     ] {
@@ -747,7 +747,7 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
 #[test]
 fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_more() -> Result<()>
 {
-    let output_text = ["cannot serve the mount", "to serve the mount", DIED[0]];
+    let output_text = ["upgrade failed", "the FUSE server failed", "restart failed", DIED[0]];
     let cluster = output_text
         .iter()
         .fold(Cluster::builder(), |builder, words| {
@@ -756,7 +756,7 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
         .start()?;
     let config = cluster.dir().join("mount.toml");
     let logs = cluster.dir().join("logs of the mount");
-    fs::write(&config, "cache = \"5\"")?;
+    fs::write(&config, "attr_timeout = \"5\"")?;
     fs::create_dir(&logs)?;
     let options = format!(
         "config={},log_file={}",
@@ -785,7 +785,7 @@ fn a_mount_continues_although_its_configuration_and_its_log_cannot_be_used_any_m
             && response.stderr.contains("still served by"),
         "{response:?}"
     );
-    fs::write(&config, "cache = \"7\"")?;
+    fs::write(&config, "attr_timeout = \"7\"")?;
     mount.upgrade()?;
     ensure!(fs::read(mount.join("f"))? == b"x");
     mount.unmount()?;

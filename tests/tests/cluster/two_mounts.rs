@@ -212,7 +212,7 @@ fn close_to_open_consistency_for_writers() -> Result<()> {
 #[test]
 fn overwrite_after_stale_read_fails() -> Result<()> {
     let mut cluster = Cluster::builder()
-        .expect_log("another mount has published the file")
+        .expect_log("another mount committed the file")
         .start()?;
     let here = cluster.mount()?;
     let there = cluster.mount()?;

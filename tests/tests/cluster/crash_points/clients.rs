@@ -51,7 +51,7 @@ fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
 fn background_commit_is_atomic_across_mount_crash()
 -> Result<()> {
     let mut cluster = builder().start()?;
-    let mut dying = cluster.mount_with("commit=1")?;
+    let mut dying = cluster.mount_with("commit_interval=1")?;
     let other = cluster.mount()?;
     files::write(&other.join("log"), b"old ")?;
     for (point, left) in [("commit-chunks-stored", "old "), ("commit-acknowledged", "old new ")] {

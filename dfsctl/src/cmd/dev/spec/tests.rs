@@ -165,7 +165,7 @@ fn command_lines() {
     let mut plan = plan();
     plan.mount = Some("/mnt/x".into());
     plan.merge_args(
-        &up("--heartbeat 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt cache=1"),
+        &up("--heartbeat 1s --capacity 1G --meta-arg --raft-heartbeat=50ms --mount-opt ro --mount-opt attr_timeout=1"),
         home.dir(),
     )
     .expect("agrees");
@@ -199,7 +199,7 @@ fn command_lines() {
     let line = |name| words(&plan.program(name, &home, "/bin/x".into()));
     assert_eq!(
         line(ProcessName::Mount),
-        "127.0.0.1:11001,127.0.0.1:11002 /mnt/x -o ro,cache=1 -f --supervise"
+        "127.0.0.1:11001,127.0.0.1:11002 /mnt/x -o ro,attr_timeout=1 -f --supervise"
     );
 }
 

@@ -3,13 +3,9 @@
 use std::time::Duration;
 
 use dfs_common::{Attr, ChunkId, ErrorCode, FileId, InodeId, disk_report::ScrubAction};
-use dfs_proto::{
-    convert,
-    status::{RpcError, with_timeout},
-    transport,
-    v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient},
-};
-use tonic::{Response, Status, transport::Channel};
+use dfs_proto::{convert, status::RpcError, v1::{self, mutate_request::Op, storage_service_client::StorageServiceClient}};
+use dfs_rpc::{with_timeout, transport::{self, Channel}};
+use tonic::{Response, Status};
 
 use crate::{Client, Error, meta_client::admin, namespace::attr};
 

@@ -4,12 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ClusterId, ErrorCode, FileId, NodeId};
-use dfs_proto::{
-    convert,
-    status::RpcError,
-    stream::{self, StreamItem},
-    v1,
-};
+use dfs_proto::{convert, status::RpcError, v1};
+use dfs_rpc::stream::{self, StreamItem};
 
 use crate::{
     hash::ChunkChecksums,

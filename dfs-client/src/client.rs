@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ClusterId, ErrorCode};
-use dfs_proto::stall_timeout::StallTimeout;
+use dfs_rpc::stall_timeout::StallTimeout;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -1,10 +1,8 @@
 //! Client options as command-line flags, environment variables and configuration file keys.
 
 use clap::Args;
-use dfs_common::{
-    backoff::BackoffPolicy,
-    units::{ByteSize, HumanDuration},
-};
+use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_rpc::backoff::BackoffPolicy;
 
 use crate::Options;
 
@@ -127,7 +125,7 @@ impl ClientArgs {
 
 fn parse_address(text: &str) -> Result<String, String> {
     let text = text.trim();
-    dfs_proto::transport::check_address(text).map_err(|error| error.to_string())?;
+    dfs_rpc::transport::check_address(text).map_err(|error| error.to_string())?;
     Ok(text.to_owned())
 }
 

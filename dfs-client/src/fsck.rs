@@ -23,16 +23,11 @@ use dfs_common::{
     checksum::{self, BLOCK_BYTES},
     node::NodeState,
 };
-use dfs_proto::{
-    convert,
-    status::{RpcError, with_timeout},
-    transport, v1,
-    v1::storage_service_client::StorageServiceClient,
-};
+use dfs_proto::{convert, status::RpcError, v1, v1::storage_service_client::StorageServiceClient};
+use dfs_rpc::{with_timeout, transport::{self, Channel}};
 use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, seq::IndexedRandom as _};
-use tonic::transport::Channel;
 
 use crate::{Client, Error, chunk, meta_client::metadata};
 

@@ -39,7 +39,7 @@ mod write;
 pub use clock::ClusterClock;
 pub use meta_client::VersionPin;
 pub use client::Client;
-pub use dfs_proto::stall_timeout::StallTimeout;
+pub use dfs_rpc::stall_timeout::StallTimeout;
 pub use error::{Attempt, Error};
 pub use session_resume::{CLIENT_KINDS, SavedSession};
 pub use locks::LockRequest;

@@ -3,11 +3,8 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ErrorCode, InodeId, SessionId,
-    failpoint::{self, Failpoint},
-    lock::{LockClass, LockMode, Lock, LockTable, LockOwner},
-};
+use dfs_common::{ErrorCode, InodeId, SessionId, lock::{LockClass, LockMode, Lock, LockTable, LockOwner}};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, LockAction},
     v1,

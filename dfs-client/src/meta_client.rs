@@ -12,21 +12,16 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ErrorCode,
-    backoff::{Backoff, BackoffPolicy},
-};
-use dfs_proto::{
-    status::{RpcError, with_timeout},
-    v1::{
+use dfs_common::ErrorCode;
+use dfs_rpc::{backoff::{Backoff, BackoffPolicy}, with_timeout, transport::Channel};
+use dfs_proto::{status::RpcError, v1::{
         GetAttrRequest, admin_service_client::AdminServiceClient,
         metadata_service_client::MetadataServiceClient,
-    },
-};
+    }};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 pub(crate) use endpoints::{Current, Endpoints};
 pub(crate) use write_lease::LeaseGuard;

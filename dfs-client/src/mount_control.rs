@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::mount_table::{self, Mount};
+use dfs_daemon::mount_table::{self, Mount};
 use serde::{Deserialize, Serialize};
 
 /// Requests a [`MountStatus`].

@@ -4,11 +4,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ErrorCode, InodeId, SetAttr,
-    failpoint::{self, Failpoint},
-    name,
-};
+use dfs_common::{Attr, ErrorCode, InodeId, SetAttr, name};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
     v1::{self, mutate_request::Op},

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::{backoff::BackoffPolicy, layout::CHUNK_SIZE_DEFAULT};
+use dfs_common::layout::CHUNK_SIZE_DEFAULT;
+use dfs_rpc::backoff::BackoffPolicy;
 
 /// Options of one client.
 #[derive(Clone, PartialEq, Eq, Debug)]

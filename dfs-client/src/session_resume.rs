@@ -16,11 +16,8 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use dfs_common::{
-    FileId, InodeId, SessionId, Uuid,
-    record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record},
-    lock::{LockClass, LockMode, Lock, LockTable, LockOwner},
-};
+use dfs_common::{FileId, InodeId, SessionId, Uuid, lock::{LockClass, LockMode, Lock, LockTable, LockOwner}};
+use dfs_daemon::record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Record kinds below this value are reserved for the client. Users of this crate may store other

@@ -10,18 +10,13 @@ use std::{
 };
 
 use dfs_common::{ErrorCode, NodeId, node::NodeState};
-use dfs_proto::{
-    convert::NodeAddress,
-    status::RpcError,
-    stall_timeout::{TimeoutError, StallTimeout, TrafficCounter},
-    transport,
-};
+use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_rpc::{stall_timeout::{TimeoutError, StallTimeout, TrafficCounter}, transport::{self, Channel}};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
-use tonic::transport::Channel;
 
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);

@@ -39,7 +39,7 @@ fn local(operation: &str, path: &Path, error: &io::Error) -> Error {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    match dfs_proto::sim_hooks::spawn_blocking(work).await {
+    match dfs_rpc::sim_hooks::spawn_blocking(work).await {
         Ok(outcome) => outcome,
         Err(error) => Err(Error::new(
             ErrorCode::Internal,

@@ -250,6 +250,16 @@ impl ErrorCode {
     }
 }
 
+/// Whether `error` means that the process is out of descriptors or memory. Such an error does not
+/// indicate a fault in the file or connection.
+#[must_use]
+pub fn is_resource_exhausted(error: &std::io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::ENOBUFS)
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

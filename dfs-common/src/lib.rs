@@ -1,25 +1,15 @@
-//! Types and helpers that all dfs processes share: identifiers, attributes, layouts, checksums, error codes, backoff,
-//! configuration units, crash-safe file operations, crash points, and the records that a process leaves to its
-//! successor.
+//! Plain types shared by all dfs crates: identifiers, attributes, layouts, checksums, locks, error
+//! codes and units.
 //!
-//! This crate must not depend on runtimes, RPC libraries or databases: it is the vocabulary, not the machinery.
+//! This crate does no I/O and must not depend on an async runtime, an RPC library or clap.
 
 pub mod attr;
-pub mod backoff;
-pub mod backup;
 pub mod checksum;
-pub mod clock;
-pub mod config;
-pub mod failpoint;
 pub mod disk_report;
-pub mod atomic_file;
 pub mod error;
 pub mod id;
 pub mod layout;
-pub mod record_file;
-pub mod rlimit;
 pub mod lock;
-pub mod mount_table;
 pub mod name;
 pub mod node;
 pub mod ports;

@@ -101,7 +101,13 @@ impl LockTable {
         if let Some(conflict) = self.conflict(ino, &request) {
             return Err(conflict);
         }
-        self.unlock(ino, request.class, request.owner, request.start, request.end);
+        self.unlock(
+            ino,
+            request.class,
+            request.owner,
+            request.start,
+            request.end,
+        );
         self.files.entry(ino).or_default().push(request);
         self.count += 1;
         Ok(())
@@ -210,8 +216,12 @@ mod tests {
     #[test]
     fn shared_locks_coexist_and_exclusive_locks_conflict() {
         let mut locks = LockTable::default();
-        locks.try_lock(FILE, flock(1, LockMode::Shared)).expect("free");
-        locks.try_lock(FILE, flock(2, LockMode::Shared)).expect("shared");
+        locks
+            .try_lock(FILE, flock(1, LockMode::Shared))
+            .expect("free");
+        locks
+            .try_lock(FILE, flock(2, LockMode::Shared))
+            .expect("shared");
         assert_eq!(
             locks
                 .try_lock(FILE, flock(3, LockMode::Exclusive))
@@ -231,8 +241,12 @@ mod tests {
     #[test]
     fn concurrent_upgrades_do_not_deadlock() {
         let mut locks = LockTable::default();
-        locks.try_lock(FILE, flock(1, LockMode::Shared)).expect("free");
-        locks.try_lock(FILE, flock(2, LockMode::Shared)).expect("shared");
+        locks
+            .try_lock(FILE, flock(1, LockMode::Shared))
+            .expect("free");
+        locks
+            .try_lock(FILE, flock(2, LockMode::Shared))
+            .expect("shared");
         locks
             .try_lock(FILE, flock(1, LockMode::Exclusive))
             .expect_err("owner 2 holds it");
@@ -256,7 +270,13 @@ mod tests {
         locks
             .try_lock(FILE, lock(2, LockMode::Shared, 39, 40))
             .expect_err("39 is exclusive");
-        assert!(locks.unlock(FILE, LockClass::Record, lock(1, LockMode::Shared, 0, 0).owner, 0, 9));
+        assert!(locks.unlock(
+            FILE,
+            LockClass::Record,
+            lock(1, LockMode::Shared, 0, 0).owner,
+            0,
+            9
+        ));
         locks
             .try_lock(FILE, lock(3, LockMode::Exclusive, 0, 9))
             .expect("unlocked");

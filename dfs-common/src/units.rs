@@ -155,8 +155,14 @@ mod tests {
 
     #[test]
     fn durations() {
-        assert_eq!("100ms".parse(), Ok(HumanDuration(Duration::from_millis(100))));
-        assert_eq!("24h".parse(), Ok(HumanDuration(Duration::from_secs(86_400))));
+        assert_eq!(
+            "100ms".parse(),
+            Ok(HumanDuration(Duration::from_millis(100)))
+        );
+        assert_eq!(
+            "24h".parse(),
+            Ok(HumanDuration(Duration::from_secs(86_400)))
+        );
         for bad in ["", "10", "s", "-3s", "1.5s", "3 weeks"] {
             assert!(bad.parse::<HumanDuration>().is_err(), "{bad}");
         }

@@ -7,10 +7,8 @@ use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use dfs_client::config::ClientArgs;
-use dfs_common::{
-    config::{self, LogFormat, ParseError},
-    units::HumanDuration,
-};
+use dfs_common::units::HumanDuration;
+use dfs_daemon::config::{self, LogFormat, ParseError};
 use tracing_subscriber::{EnvFilter, filter};
 
 /// Mount a dfs cluster.
@@ -325,7 +323,7 @@ fn check_filter(text: &str) -> Result<String, filter::ParseError> {
 }
 
 fn check_address(address: &str) -> Result<(), UsageError> {
-    dfs_proto::transport::check_address(address).map_err(|error| {
+    dfs_rpc::transport::check_address(address).map_err(|error| {
         let error = Args::command().error(
             clap::error::ErrorKind::ValueValidation,
             format!("META: {error}"),

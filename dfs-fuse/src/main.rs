@@ -26,10 +26,7 @@ use std::{
 
 use anyhow::Context as _;
 use clap::error::ErrorKind;
-use dfs_common::{
-    config::{LogFormat, ParseError},
-    failpoint,
-};
+use dfs_daemon::{config::{LogFormat, ParseError}, failpoint};
 use tracing_subscriber::EnvFilter;
 
 use config::{Args, UsageError};
@@ -164,7 +161,7 @@ fn serve(args: &Args, mountpoint: &Path, supervisor: Option<&Arc<SupervisorChann
     // The binary may have been started through `/proc/self/fd`, so set the name explicitly.
     // SAFETY: the pointer is to a NUL-terminated string; the kernel copies it.
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };
-    let runtime = dfs_proto::runtime::builder(args.worker_threads)
+    let runtime = dfs_daemon::runtime::builder(args.worker_threads)
         .thread_name("mount.dfs")
         .build()
         .context("cannot start the runtime")?;

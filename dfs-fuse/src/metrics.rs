@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use dfs_proto::metrics::{self, Registry, register_collector};
+use dfs_daemon::metrics::{self, Registry, register_collector};
 
 use crate::status::StatusSource;
 

@@ -18,7 +18,8 @@ use std::{
 use anyhow::{Context as _, anyhow, bail};
 use channel::{SupervisorChannel, TakeoverState, SupervisorCommand, ServerEvent};
 use dfs_client::{Client, SavedSession, mount_control};
-use dfs_common::{ErrorCode, FileKind, InodeId, record_file::RecordFile};
+use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_daemon::record_file::RecordFile;
 use server::MountContext;
 pub(crate) use supervisor::run as supervise;
 use tokio::{

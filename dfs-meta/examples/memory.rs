@@ -14,10 +14,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use dfs_common::{
-    ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, backup,
-    checksum::sha256, node::NodeLiveness,
-};
+use dfs_common::{ChunkId, ClusterId, FileId, InodeId, NodeId, SessionId, SetAttr, Uuid, checksum::sha256, node::NodeLiveness};
+use dfs_daemon::backup;
 use dfs_meta::fsm::{Batch, Command, CommittedChunk, Op, Reply, Settings, State};
 
 const PER_DIRECTORY: u64 = 1000;

@@ -6,13 +6,9 @@ use std::{
 };
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_common::{
-    checksum::sha256,
-    config::{LogFormat, ParseError, parse},
-    layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
-    units::{ByteSize, HumanDuration},
-};
-use dfs_proto::transport::{check_address, check_listen_options};
+use dfs_common::{checksum::sha256, layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN}, units::{ByteSize, HumanDuration}};
+use dfs_daemon::config::{LogFormat, ParseError, parse};
+use dfs_rpc::transport::{check_address, check_listen_options};
 
 use crate::{
     leader, fsm,

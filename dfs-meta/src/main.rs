@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
-use dfs_common::{config::LogFormat, failpoint, rlimit};
+use dfs_daemon::{config::LogFormat, failpoint, rlimit};
 use dfs_meta::{config::Config, offline, server::Server};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -60,7 +60,7 @@ fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Res
     if let Err(error) = rlimit::raise_open_file_limit() {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
-    let runtime = dfs_proto::runtime::builder(config.worker_threads)
+    let runtime = dfs_daemon::runtime::builder(config.worker_threads)
         .max_blocking_threads(16)
         .thread_name("dfs-meta")
         .build()

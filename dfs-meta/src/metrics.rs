@@ -1,10 +1,8 @@
 //! Figures of this node, and those of the cluster while it leads. They are those of `dfsctl status`. Nothing here takes
 //! longer the more files there are.
 
-use dfs_proto::{
-    metrics::{Registry, MetricWriter, register_collector},
-    status::RpcError,
-};
+use dfs_proto::status::RpcError;
+use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
 
 use crate::{
     leader,

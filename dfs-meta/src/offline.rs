@@ -12,8 +12,8 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
-use dfs_common::backup::BackupHeader;
-use dfs_proto::transport::check_address;
+use dfs_daemon::backup::BackupHeader;
+use dfs_rpc::transport::check_address;
 use tokio::runtime::Runtime;
 
 use crate::{

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_proto::{
-    metrics::{self, RpcMetricsLayer},
-    transport,
-};
+use dfs_daemon::metrics::{self, RpcMetricsLayer};
+use dfs_rpc::transport;
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,7 @@ use dfs_common::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, Layout, NodeId, SessionId,
     SetAttr, SetTime,
     layout::Replicas,
-    lock::{LockClass, LockMode, Lock, LockOwner},
+    lock::{Lock, LockClass, LockMode, LockOwner},
     node::NodeState,
 };
 

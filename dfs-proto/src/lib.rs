@@ -1,14 +1,8 @@
-//! The wire protocol: generated messages and services, their conversion to domain types, the mapping between error
-//! codes and gRPC statuses, zero-copy chunk streams, and the only place where channels and listeners are created.
+//! The wire protocol: generated messages and services, their conversion to domain types, and the
+//! mapping between error codes and gRPC statuses.
 
 pub mod convert;
-pub mod sim_hooks;
-pub mod metrics;
-pub mod runtime;
 pub mod status;
-pub mod stream;
-pub mod stall_timeout;
-pub mod transport;
 
 /// Generated from `proto/dfs/v1/*.proto`.
 #[expect(

@@ -2,12 +2,10 @@
 //!
 //! The error code is sent in the status details. The gRPC code is only for generic gRPC tools.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use dfs_common::ErrorCode;
 use prost::Message;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use crate::v1::ErrorDetail;
 
@@ -83,23 +81,6 @@ impl From<Status> for RpcError {
             "the server does not implement this method".clone_into(&mut message);
         }
         Self::new(transport_code(status.code()), message)
-    }
-}
-
-/// Waits up to `limit` for the response to `call`.
-///
-/// # Errors
-/// Returns the error of the call, or [`ErrorCode::TimedOut`].
-pub async fn with_timeout<R>(
-    limit: Duration,
-    call: impl Future<Output = Result<Response<R>, Status>>,
-) -> Result<R, RpcError> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(response) => Ok(response?.into_inner()),
-        Err(_) => Err(RpcError::new(
-            ErrorCode::TimedOut,
-            format!("no response within {limit:?}"),
-        )),
     }
 }
 

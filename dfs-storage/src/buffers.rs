@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::stream::MESSAGE_BYTES;
+use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::Mutex;
 
 use crate::budget::MemoryPermit;

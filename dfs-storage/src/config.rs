@@ -3,11 +3,9 @@
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_common::{
-    config::{LogFormat, ParseError, parse},
-    units::{ByteSize, HumanDuration},
-};
-use dfs_proto::transport::{check_address, check_listen_options};
+use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_daemon::config::{LogFormat, ParseError, parse};
+use dfs_rpc::transport::{check_address, check_listen_options};
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;

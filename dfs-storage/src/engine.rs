@@ -19,11 +19,8 @@ mod writer;
 use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, FileId, atomic_file,
-    checksum::{self, BLOCK_BYTES, BlockMismatch},
-    rlimit,
-};
+use dfs_common::{ChunkId, ErrorCode, FileId, checksum::{self, BLOCK_BYTES, BlockMismatch}, error::is_resource_exhausted};
+use dfs_daemon::atomic_file;
 
 pub use listing::scan_progress;
 pub use space::SpaceUsage;
@@ -246,7 +243,7 @@ impl EngineError {
         let Self::Io { source, .. } = self else {
             return false;
         };
-        source.kind() != io::ErrorKind::PermissionDenied && !rlimit::is_resource_exhausted(source)
+        source.kind() != io::ErrorKind::PermissionDenied && !is_resource_exhausted(source)
     }
 
     /// Returns the error code for the RPC response.

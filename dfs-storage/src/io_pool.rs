@@ -130,7 +130,7 @@ impl IoPool {
             abandoned: abandoned.clone(),
             last_progress,
         });
-        let task = dfs_proto::sim_hooks::spawn_blocking(move || {
+        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
             let _guard = SlotGuard::begin(slot);
             work()
         });

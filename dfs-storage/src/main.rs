@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
-use dfs_common::{config::LogFormat, failpoint, rlimit};
+use dfs_daemon::{config::LogFormat, failpoint, rlimit};
 use dfs_storage::{
     config::Config,
     server::{self, StorageServer, ServerError},
@@ -40,7 +40,7 @@ fn run(config: &Config, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Res
     }
     // The I/O pool limits blocking threads, not the runtime: threads stuck on a dead disk must not
     // starve the others.
-    let runtime = dfs_proto::runtime::builder(config.worker_threads)
+    let runtime = dfs_daemon::runtime::builder(config.worker_threads)
         .thread_name("dfs-storage")
         .build()
         .context("cannot start the runtime")?;

@@ -7,18 +7,12 @@
 
 use std::{future::Future, num::NonZeroUsize, time::Duration};
 
-use dfs_common::{
-    ErrorCode,
-    backoff::{Backoff, BackoffPolicy},
-};
-use dfs_proto::{
-    status::{RpcError, with_timeout},
-    transport::{self, ChannelPool},
-    v1::metadata_service_client::MetadataServiceClient,
-};
+use dfs_common::ErrorCode;
+use dfs_rpc::{backoff::{Backoff, BackoffPolicy}, with_timeout, transport::{self, ChannelPool, Channel}};
+use dfs_proto::{status::RpcError, v1::metadata_service_client::MetadataServiceClient};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 /// Time to connect. Metadata nodes are near, and a dead one must not use up the deadline of a call.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use dfs_common::disk_report::{DiskReport, ScrubPass};
-use dfs_proto::metrics::{Registry, MetricWriter, register_collector};
+use dfs_daemon::metrics::{Registry, MetricWriter, register_collector};
 
 use crate::node::StorageNode;
 

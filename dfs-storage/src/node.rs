@@ -9,12 +9,10 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode,
-    disk_report::DiskReport,
-    failpoint::{self, Failpoint},
-};
-use dfs_proto::{status::RpcError, transport::ChannelPool};
+use dfs_common::{ChunkId, ErrorCode, disk_report::DiskReport};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::status::RpcError;
+use dfs_rpc::transport::ChannelPool;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_proto::sim_hooks;
+use dfs_rpc::sim_hooks;
 
 /// Minimum time to wait for a volume that has not finished.
 const TIMEOUT_MIN: Duration = Duration::from_secs(20);

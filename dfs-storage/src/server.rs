@@ -9,13 +9,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{atomic_file, backoff::BackoffPolicy};
-use dfs_proto::{
-    metrics::{self, RpcMetricsLayer},
-    status::RpcError,
-    transport::{self, Listener},
-    v1::DeregisterNodeRequest,
-};
+use dfs_daemon::{atomic_file, metrics::{self, RpcMetricsLayer}};
+use dfs_rpc::{backoff::BackoffPolicy, transport::{self, Listener}};
+use dfs_proto::{status::RpcError, v1::DeregisterNodeRequest};
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
@@ -161,7 +157,7 @@ impl StorageServer {
                 NodeDirs::open(&config.data_dir, &config.name)
                     .map(|dirs| (dirs.meta_addresses(), dirs))
             };
-            dfs_proto::sim_hooks::spawn_blocking(open)
+            dfs_rpc::sim_hooks::spawn_blocking(open)
                 .await
                 .expect("opening does not panic")?
         };
@@ -170,7 +166,7 @@ impl StorageServer {
         meta.learn(&saved_addresses);
         let count = {
             let config = config.clone();
-            dfs_proto::sim_hooks::spawn_blocking(move || open(&config, dirs))
+            dfs_rpc::sim_hooks::spawn_blocking(move || open(&config, dirs))
         };
         let known = membership.map(|_| uuid);
         let scrubbers = startup_ping::ping_during(&meta, known, engine::scan_progress, count)
@@ -305,7 +301,7 @@ impl StorageServer {
 /// of them locked after the process has exited.
 pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
     let unlock = |dir: PathBuf| {
-        dfs_proto::sim_hooks::spawn_blocking(move || {
+        dfs_rpc::sim_hooks::spawn_blocking(move || {
             if let Err(error) = atomic_file::unlock_dir(&dir) {
                 tracing::warn!(disk = %dir.display(), %error, "cannot unlock a data directory; it stays locked until all threads have \
                  exited");

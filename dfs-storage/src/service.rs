@@ -21,7 +21,8 @@ use std::{
     task::{Context, Poll},
 };
 
-use dfs_proto::{stall_timeout::TrafficCounter, v1::storage_service_server::StorageServiceServer};
+use dfs_proto::v1::storage_service_server::StorageServiceServer;
+use dfs_rpc::stall_timeout::TrafficCounter;
 use http::{Request, Response};
 use tonic::{body::Body, server::NamedService};
 use tower_service::Service;

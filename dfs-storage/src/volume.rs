@@ -18,10 +18,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::Uuid;
-use dfs_proto::{
-    metrics::{self, Histogram},
-    sim_hooks,
-};
+use dfs_daemon::metrics::{self, Histogram};
+use dfs_rpc::sim_hooks;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use dfs_client::config::ClientArgs;
-use dfs_common::config::LogFormat;
+use dfs_daemon::config::LogFormat;
 
 use crate::{
     cmd::{

@@ -12,7 +12,8 @@ use std::{
 };
 
 use dfs_client::{Client, mount_control};
-use dfs_common::{ErrorCode, config::LogFormat};
+use dfs_common::ErrorCode;
+use dfs_daemon::config::LogFormat;
 use tokio::runtime::Runtime;
 
 use crate::{cli::GlobalArgs, error::CliError, output::Output};

@@ -23,7 +23,7 @@ mod format;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches};
-use dfs_common::{config::ParseError, failpoint};
+use dfs_daemon::{config::ParseError, failpoint};
 
 use crate::{cli::Cli, exit::ExitStatus, error::CliError};
 
@@ -51,7 +51,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Ok(Some(armed)) => eprintln!("dfsctl: warning: {armed}"),
         Err(error) => return CliError::usage(error).report(json_wanted),
     }
-    let cli = match dfs_common::config::parse(command(), args) {
+    let cli = match dfs_daemon::config::parse(command(), args) {
         Ok(matches) => Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
         Err(error) => Err(error),
     };

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
-use dfs_common::failpoint::Failpoint;
+use dfs_daemon::failpoint::Failpoint;
 use dfs_tests::bins;
 
 // mount.dfs is a program without a library. All its options are in one file.

@@ -9,10 +9,8 @@
 use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_common::ErrorCode;
-use dfs_proto::{
-    status::RpcError,
-    transport::{self, ChannelPool},
-};
+use dfs_proto::status::RpcError;
+use dfs_rpc::transport::{self, ChannelPool};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 

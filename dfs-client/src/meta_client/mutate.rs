@@ -6,7 +6,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, FileId, clock::boot_now_ns};
+use dfs_common::{ErrorCode, FileId};
+use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::{
     status::RpcError,
     v1::{MutateRequest, MutateResponse, mutate_request::Op},

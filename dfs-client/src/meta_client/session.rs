@@ -10,7 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ClusterId, ErrorCode, FileId, SessionId, clock::boot_now_ns};
+use dfs_common::{ClusterId, ErrorCode, FileId, SessionId};
+use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::{convert, v1};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;

@@ -10,11 +10,8 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
-    backoff::{Backoff, BackoffPolicy},
-    checksum::{self, BlockVerifier},
-};
+use dfs_common::{ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, checksum::{self, BlockVerifier}};
+use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 use dfs_proto::{convert, status::RpcError, v1};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;

@@ -16,7 +16,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{Attr, ErrorCode, FileKind, atomic_file};
+use dfs_common::{Attr, ErrorCode, FileKind};
+use dfs_daemon::atomic_file;
 
 use super::{blocking, local};
 use crate::{Client, Error, FileReader, Seek};

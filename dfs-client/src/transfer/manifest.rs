@@ -154,14 +154,14 @@ impl UploadManifest {
         let ResumeState { stored, owners, .. } = &previous;
         let write = || -> io::Result<File> {
             if let Some(dir) = path.parent() {
-                dfs_common::atomic_file::create_dir_all(dir)?;
+                dfs_daemon::atomic_file::create_dir_all(dir)?;
             }
             let mut text = serde_json::to_vec(head)?;
             text.push(b'\n');
             for (index, chunk) in stored {
                 append(&mut text, *index, owners[&chunk.id], chunk)?;
             }
-            dfs_common::atomic_file::write_file(path, &text)?;
+            dfs_daemon::atomic_file::write_file(path, &text)?;
             OpenOptions::new().append(true).open(path)
         };
         let file = write().map_err(|error| warn_unwritable(path, &error)).ok();

@@ -13,12 +13,8 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_common::{
-    Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum,
-    failpoint::{self, Failpoint},
-    layout::{CHUNKS_MAX, chunk_count},
-    name,
-};
+use dfs_common::{Attr, ChunkId, ChunkRef, ErrorCode, FileId, FileKind, InodeId, SetAttr, SetTime, checksum, layout::{CHUNKS_MAX, chunk_count}, name};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use rustix::{fs::SeekFrom, io::Errno};

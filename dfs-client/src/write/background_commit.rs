@@ -10,11 +10,8 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use dfs_common::{
-    Attr, ErrorCode, FileId, SetAttr,
-    failpoint::{self, Failpoint},
-    layout::chunk_count,
-};
+use dfs_common::{Attr, ErrorCode, FileId, SetAttr, layout::chunk_count};
+use dfs_daemon::failpoint::{self, Failpoint};
 use tokio::time::{Instant, timeout};
 
 use super::{

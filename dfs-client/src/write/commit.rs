@@ -2,11 +2,8 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use dfs_common::{
-    Attr, ChunkRef, ErrorCode, FileId, SetAttr, SetTime,
-    failpoint::{self, Failpoint},
-    layout::chunk_count,
-};
+use dfs_common::{Attr, ChunkRef, ErrorCode, FileId, SetAttr, SetTime, layout::chunk_count};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{convert, v1, v1::mutate_request::Op};
 
 use super::{WriterInner, WriterState, background_commit::CommitBackoff, slot::Slot};

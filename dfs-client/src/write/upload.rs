@@ -10,8 +10,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId, backoff::Backoff};
-use dfs_proto::{status::RpcError, stall_timeout::StallTimeout};
+use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileId, NodeId};
+use dfs_rpc::{backoff::Backoff, stall_timeout::StallTimeout};
+use dfs_proto::status::RpcError;
 
 use crate::{Error, chunk, client::ClientInner, error::Attempt, hash::ChunkChecksums, placement::Placement};
 

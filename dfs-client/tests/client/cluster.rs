@@ -10,11 +10,8 @@ use std::{
 };
 
 use dfs_client::{Client, LockRequest, NewFile, Options, SavedSession, cancellation};
-use dfs_common::{
-    ErrorCode, InodeId, SetAttr,
-    record_file::RecordFile,
-    lock::{LockClass, LockMode},
-};
+use dfs_common::{ErrorCode, InodeId, SetAttr, lock::{LockClass, LockMode}};
+use dfs_daemon::record_file::RecordFile;
 use dfs_proto::v1::{NodeAddress, mutate_request::Op};
 use tokio::{runtime::Runtime, time::timeout};
 

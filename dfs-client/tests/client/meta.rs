@@ -11,17 +11,13 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, FileId};
-use dfs_proto::{
-    convert::id_bytes,
-    status::RpcError,
-    transport,
-    v1::{
+use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
         self,
         admin_service_server::{AdminService, AdminServiceServer},
         metadata_service_server::{MetadataService, MetadataServiceServer},
         mutate_request::Op,
-    },
-};
+    }};
+use dfs_rpc::transport;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -10,10 +10,8 @@ use dfs_client::{
     ClusterClock, CreatedFile, DirEntry, DirPage, Error, LockRequest, NewFile, NewNode, RenameFlags,
     Seek, StatFs,
 };
-use dfs_common::{
-    Attr, ErrorCode, FileId, FileKind, InodeId, Layout, SessionId, SetAttr, clock::boot_now_ns,
-    lock::Lock,
-};
+use dfs_common::{Attr, ErrorCode, FileId, FileKind, InodeId, Layout, SessionId, SetAttr, lock::Lock};
+use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::convert::NodeAddress;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -10,10 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::NewFile;
-use dfs_common::{
-    Attr, ErrorCode, FileId, FileKind, InodeId, SetAttr,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{Attr, ErrorCode, FileId, FileKind, InodeId, SetAttr};
+use dfs_daemon::failpoint::{self, Failpoint};
 use tokio::{sync::RwLockReadGuard, time::timeout};
 
 use super::{

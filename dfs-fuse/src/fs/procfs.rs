@@ -18,7 +18,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{InodeId, lock::LockClass, mount_table};
+use dfs_common::{InodeId, lock::LockClass};
+use dfs_daemon::mount_table;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Flag in `task_struct.flags`: the process is exiting.

@@ -26,11 +26,8 @@ use std::{
 };
 
 use dfs_client::StatFs;
-use dfs_common::{
-    Attr, FileId, FileKind, InodeId,
-    record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record},
-    lock::LockClass,
-};
+use dfs_common::{Attr, FileId, FileKind, InodeId, lock::LockClass};
+use dfs_daemon::record_file::{RecordGuard, InheritedRecords, RecordFile, RECORD_BYTES, Record};
 
 use super::{
     FileSystem,

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{Client, mount_control::LastError};
-use dfs_proto::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use fuser::{
     Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
 };

@@ -12,10 +12,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    InodeId,
-    mount_table::{self, Mount},
-};
+use dfs_common::InodeId;
+use dfs_daemon::mount_table::{self, Mount};
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;
 

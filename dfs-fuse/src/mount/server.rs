@@ -9,10 +9,8 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use dfs_client::Client;
-use dfs_common::{
-    InodeId,
-    record_file::{RecordGuard, RecordFile},
-};
+use dfs_common::InodeId;
+use dfs_daemon::record_file::{RecordGuard, RecordFile};
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{

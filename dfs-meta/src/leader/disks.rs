@@ -9,11 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
-    failpoint::{self, Failpoint},
-    disk_report::{DiskEventKind, DiskEvent, DiskReport, ScrubCommand, ScrubAction},
-};
+use dfs_common::{ChunkId, ErrorCode, NodeId, disk_report::{DiskEventKind, DiskEvent, DiskReport, ScrubCommand, ScrubAction}};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 
 use super::Handle;

@@ -13,12 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId, Uuid,
-    failpoint::{self, Failpoint},
-    disk_report::{DiskEvent, DiskReport, ScrubCommand},
-    node::{NodeLiveness, NodeState},
-};
+use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::{DiskEvent, DiskReport, ScrubCommand}, node::{NodeLiveness, NodeState}};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 
 use super::{

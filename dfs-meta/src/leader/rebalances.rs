@@ -3,7 +3,8 @@
 
 use std::time::Instant;
 
-use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, node::NodeState};
+use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_daemon::clock::unix_now_ns;
 use dfs_proto::status::RpcError;
 
 use super::{

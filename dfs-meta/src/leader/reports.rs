@@ -2,11 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
-    clock::unix_now_ns,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{ChunkId, ErrorCode, NodeId};
+use dfs_daemon::{clock::unix_now_ns, failpoint::{self, Failpoint}};
 use dfs_proto::status::RpcError;
 
 use super::{

@@ -5,11 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, FileId, NodeId, SessionId,
-    failpoint::{self, Failpoint},
-    node::{NodeLiveness, NodeState},
-};
+use dfs_common::{ChunkId, FileId, NodeId, SessionId, node::{NodeLiveness, NodeState}};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;

@@ -35,14 +35,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
-    ClusterId,
-    failpoint::{self, Failpoint},
-};
-use dfs_proto::{
-    transport::check_address,
-    v1::{HelloRequest, HelloResponse},
-};
+use dfs_common::ClusterId;
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::v1::{HelloRequest, HelloResponse};
+use dfs_rpc::transport::check_address;
 use futures::future::join_all;
 use openraft::{error::InitializeError, error::RaftError, storage::RaftLogStorage};
 
@@ -409,7 +405,7 @@ pub(super) async fn update_identity(
     f: impl FnOnce(&DataDir) -> Result<(), super::DataDirError> + Send + 'static,
 ) -> Result<(), StartError> {
     let dir = core.dir.clone();
-    let stamped = dfs_proto::sim_hooks::spawn_blocking(move || f(&dir)).await;
+    let stamped = dfs_rpc::sim_hooks::spawn_blocking(move || f(&dir)).await;
     stamped
         .map_err(|e| StartError::Raft(e.to_string()))?
         .map_err(StartError::DataDir)

@@ -63,7 +63,7 @@ pub(crate) struct RaftNodeState {
     /// Before this time, this node neither votes nor stands for election, because it may have promised a leader to
     /// follow it before the process restarted.
     pub(crate) votes_from: Instant,
-    /// When a leader was last heard, on the clock of [`boot_now_ns`](dfs_common::clock::boot_now_ns).
+    /// When a leader was last heard, on the clock of [`boot_now_ns`](dfs_daemon::clock::boot_now_ns).
     pub(crate) heard_ns: AtomicU64,
     pub(crate) lease: ReadLease,
     /// Whether the lease held recently.

@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ClusterId, atomic_file};
+use dfs_common::ClusterId;
+use dfs_daemon::atomic_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dfs_common::{ClusterId, ErrorCode, SessionId, atomic_file};
+use dfs_common::{ClusterId, ErrorCode, SessionId};
+use dfs_daemon::atomic_file;
 use dfs_proto::status::RpcError;
 use openraft::ServerState;
 use tokio::sync::{mpsc, watch};
@@ -141,7 +142,7 @@ impl RaftHandle {
         f: impl FnOnce(&State) -> R + Send + 'static,
     ) -> Result<R, RpcError> {
         let state = self.read_linearizable(State::clone).await?;
-        let done = dfs_proto::sim_hooks::spawn_blocking(move || f(&state)).await;
+        let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&state)).await;
         done.map_err(|error| RpcError::new(ErrorCode::Internal, format!("cannot read the state: {error}")))
     }
 

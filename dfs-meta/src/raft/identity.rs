@@ -13,10 +13,8 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ClusterId,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::ClusterId;
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::v1::{HelloRequest, HelloResponse};
 
 use super::{

@@ -28,10 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ErrorCode,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::ErrorCode;
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 use openraft::{RaftMetrics, raft::AppendEntriesRequest};
 

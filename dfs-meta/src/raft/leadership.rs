@@ -236,7 +236,7 @@ async fn record_cluster_id(core: &Arc<RaftNodeState>) {
     tracing::info!(%cluster, "this node belongs to a cluster");
     let dir = core.dir.clone();
     let epoch = core.cluster.epoch();
-    let stamped = dfs_proto::sim_hooks::spawn_blocking(move || dir.set_cluster(known, epoch)).await;
+    let stamped = dfs_rpc::sim_hooks::spawn_blocking(move || dir.set_cluster(known, epoch)).await;
     if let Err(error) = stamped
         .map_err(|e| e.to_string())
         .and_then(|done| done.map_err(|e| e.to_string()))

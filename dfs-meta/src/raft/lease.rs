@@ -38,7 +38,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ErrorCode, clock::boot_now_ns};
+use dfs_common::ErrorCode;
+use dfs_daemon::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
 use openraft::{ServerState, raft::AppendEntriesResponse};
 use tokio::sync::{Mutex, mpsc};

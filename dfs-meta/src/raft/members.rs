@@ -19,10 +19,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ClusterId, ErrorCode,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{ClusterId, ErrorCode};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{HelloRequest, HelloResponse},

@@ -65,7 +65,7 @@ impl RaftNode {
     pub async fn start(settings: RaftSettings) -> Result<Self, StartError> {
         settings.check().map_err(StartError::Settings)?;
         let opening = settings.clone();
-        let opened = dfs_proto::sim_hooks::spawn_blocking(move || open(&opening)).await;
+        let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
         let OpenedStorage {
             dir,
             log,

@@ -14,18 +14,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ClusterId, ErrorCode};
-use dfs_proto::{
-    WIRE_VERSION,
-    status::RpcError,
-    transport,
-    v1::{
+use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{
         HelloRequest, HelloResponse, RaftReply, RaftRequest, SnapshotPart,
         raft_service_client::RaftServiceClient,
-    },
-};
+    }};
+use dfs_rpc::transport::{self, Channel};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_stream::Stream;
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use super::{
     Member,

@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, clock::boot_now_ns};
+use dfs_common::ErrorCode;
+use dfs_daemon::clock::boot_now_ns;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{MissedTickBehavior, interval_at};
 

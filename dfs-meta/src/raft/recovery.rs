@@ -21,13 +21,8 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{
-    ClusterId,
-    backup::{self, BackupError},
-    clock::unix_now_ns,
-    failpoint::{self, Failpoint},
-    units::format_utc,
-};
+use dfs_common::{ClusterId, units::format_utc};
+use dfs_daemon::{backup::{self, BackupError}, clock::unix_now_ns, failpoint::{self, Failpoint}};
 use openraft::{
     CommittedLeaderId, Membership,
     storage::{RaftLogStorage as _, RaftStateMachine as _},

@@ -7,16 +7,13 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use dfs_common::{ClusterId, ErrorCode, clock::boot_now_ns};
-use dfs_proto::{
-    WIRE_VERSION,
-    status::RpcError,
-    transport::check_address,
-    v1::{
+use dfs_common::{ClusterId, ErrorCode};
+use dfs_daemon::clock::boot_now_ns;
+use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{
         HelloMember, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest,
         SnapshotPart, raft_service_server::RaftService, raft_service_server::RaftServiceServer,
-    },
-};
+    }};
+use dfs_rpc::transport::check_address;
 use openraft::{
     error::RaftError,
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},

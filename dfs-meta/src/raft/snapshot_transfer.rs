@@ -8,10 +8,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    ErrorCode,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::ErrorCode;
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{RaftRequest, SnapshotPart},
@@ -293,7 +291,7 @@ impl SnapshotReceiver {
 async fn blocking<T: Send + 'static>(
     f: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    dfs_proto::sim_hooks::spawn_blocking(f)
+    dfs_rpc::sim_hooks::spawn_blocking(f)
         .await
         .map_err(io::Error::other)
         .and_then(|done| done)

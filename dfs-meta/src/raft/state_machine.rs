@@ -16,10 +16,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ClusterId, SessionId,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{ClusterId, SessionId};
+use dfs_daemon::failpoint::{self, Failpoint};
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
     storage::RaftStateMachine,
@@ -191,7 +189,7 @@ impl StateMachine {
         f: impl FnOnce(&SnapshotDir) -> Result<R, StoreError> + Send + 'static,
     ) -> std::io::Result<R> {
         let snapshots = self.snapshots.clone();
-        let done = dfs_proto::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
+        let done = dfs_rpc::sim_hooks::spawn_blocking(move || f(&snapshots)).await;
         Ok(done.map_err(std::io::Error::other)??)
     }
 
@@ -214,7 +212,7 @@ impl StateMachine {
             let done = position.apply_all(entries);
             (position, done)
         };
-        let (made, done) = dfs_proto::sim_hooks::spawn_blocking(work)
+        let (made, done) = dfs_rpc::sim_hooks::spawn_blocking(work)
             .await
             .map_err(std::io::Error::other)?;
         let mut position = self.write();
@@ -223,7 +221,7 @@ impl StateMachine {
         let old = std::mem::replace(&mut *position, AppliedState { snapshot, ..made });
         let applied = self.publish(&position, done);
         drop(position);
-        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(old)));
+        drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(old)));
         Ok(applied)
     }
 
@@ -265,7 +263,7 @@ impl StateMachine {
         };
         failpoint::hit(Failpoint::SnapshotInstalled);
         // Freeing millions of tree nodes takes a while.
-        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(old)));
+        drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(old)));
         Ok(())
     }
 }
@@ -475,7 +473,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         drop(position);
         // Dropping the clone frees the old versions of everything that changed meanwhile, which can
         // take long.
-        drop(dfs_proto::sim_hooks::spawn_blocking(move || drop(state)));
+        drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(state)));
         Ok(Snapshot {
             meta,
             snapshot: Box::new(snapshot),

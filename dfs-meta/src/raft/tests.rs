@@ -13,12 +13,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, Uuid, clock::boot_now_ns};
-use dfs_proto::{
-    WIRE_VERSION, metrics,
-    status::RpcError,
-    v1::{HelloRequest, RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient},
-};
+use dfs_common::{ErrorCode, Uuid};
+use dfs_daemon::{clock::boot_now_ns, metrics};
+use dfs_proto::{WIRE_VERSION, status::RpcError, v1::{HelloRequest, RaftRequest, SnapshotPart, raft_service_client::RaftServiceClient}};
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart};
 use openraft::{RaftMetrics, ServerState};
@@ -902,7 +899,7 @@ async fn invalid_envelopes_are_rejected() {
     let group = Group::start(1).await;
     group.open_session().await;
     let address = group.settings(0).me.address;
-    let channel = dfs_proto::transport::connect(&address, Duration::from_secs(1)).unwrap();
+    let channel = dfs_rpc::transport::connect(&address, Duration::from_secs(1)).unwrap();
     let mut client = RaftServiceClient::new(channel);
     let good = RaftRequest {
         wire_version: WIRE_VERSION,

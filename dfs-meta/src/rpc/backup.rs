@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_common::{backup, clock::unix_now_ns};
+use dfs_daemon::{backup, clock::unix_now_ns};
 use dfs_proto::{status::RpcError, v1};
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use dfs_common::ErrorCode;
-use dfs_proto::{status::RpcError, transport::check_address, v1};
+use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::transport::check_address;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 

@@ -3,11 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId,
-    failpoint::{self, Failpoint},
-    node::NodeState,
-};
+use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, NodeId, SessionId, node::NodeState};
+use dfs_daemon::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,

@@ -2,13 +2,8 @@
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, NodeId, Uuid, disk_report::DiskReport, layout::CHUNK_SIZE_MAX};
-use dfs_proto::{
-    WIRE_VERSION,
-    convert::{self, disk::sanitize, id_bytes},
-    status::RpcError,
-    transport::check_address,
-    v1,
-};
+use dfs_proto::{WIRE_VERSION, convert::{self, disk::sanitize, id_bytes}, status::RpcError, v1};
+use dfs_rpc::transport::check_address;
 
 use super::{Service, invalid, session::millis};
 use crate::{

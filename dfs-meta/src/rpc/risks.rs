@@ -65,7 +65,7 @@ impl Counting {
         if !is_good(&last.borrow()) && !self.is_under_way.swap(true, Ordering::AcqRel) {
             let counting = Arc::clone(self);
             let begun = Instant::now();
-            drop(dfs_proto::sim_hooks::spawn_blocking(move || {
+            drop(dfs_rpc::sim_hooks::spawn_blocking(move || {
                 let risks = state.risks();
                 let until = Instant::now() + FIGURES_TTL_MIN.max(begun.elapsed() * 10);
                 counting.last.send_replace(Some(Counted {

@@ -1,6 +1,7 @@
 //! Status of scrubs and orders for them, for the administrator.
 
-use dfs_common::{NodeId, clock::unix_now_ns};
+use dfs_common::NodeId;
+use dfs_daemon::clock::unix_now_ns;
 use dfs_proto::{
     convert::{disk::scrub_action, state_to_wire},
     status::RpcError,

@@ -32,10 +32,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{
-    failpoint::{self, Failpoint},
-    atomic_file,
-};
+use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
 use parking_lot::{Mutex, MutexGuard};
 use record::{RECORD_HEADER_BYTES, RecordKind, Records, segment_header, head, other_version, push};
 

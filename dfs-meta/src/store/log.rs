@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::failpoint::{self, Failpoint};
+use dfs_daemon::failpoint::{self, Failpoint};
 use openraft::{
     LogState, OptionalSend, RaftLogReader, StorageIOError,
     storage::{LogFlushed, RaftLogStorage},
@@ -228,7 +228,7 @@ impl LogStore {
             return Ok(recent);
         }
         let disk = self.shared.wal.clone();
-        let old = dfs_proto::sim_hooks::spawn_blocking(move || disk.read(from, old_to))
+        let old = dfs_rpc::sim_hooks::spawn_blocking(move || disk.read(from, old_to))
             .await
             .map_err(io::Error::other)??;
         // Purged entries may still be on disk.

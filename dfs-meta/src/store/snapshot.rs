@@ -19,11 +19,7 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use dfs_common::{
-    backup::{ChecksumWriter, TRAILER_BYTES},
-    failpoint::{self, Failpoint},
-    atomic_file,
-};
+use dfs_daemon::{backup::{ChecksumWriter, TRAILER_BYTES}, failpoint::{self, Failpoint}, atomic_file};
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;

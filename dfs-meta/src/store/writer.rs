@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::failpoint::{self, Failpoint};
-use dfs_proto::sim_hooks;
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_rpc::sim_hooks;
 use openraft::storage::LogFlushed;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

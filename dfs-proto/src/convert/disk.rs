@@ -4,8 +4,8 @@
 use dfs_common::{
     Uuid,
     disk_report::{
-        DiskEventKind, DiskEvent, DiskReport, ScrubCommand, ScrubPass, ScrubReport, ScrubState,
-        ScrubAction,
+        DiskEvent, DiskEventKind, DiskReport, ScrubAction, ScrubCommand, ScrubPass, ScrubReport,
+        ScrubState,
     },
 };
 
@@ -205,7 +205,12 @@ pub fn scrub_action(wire: i32) -> Result<ScrubAction, RpcError> {
 }
 
 impl From<ScrubCommand> for v1::ScrubCommand {
-    fn from(ScrubCommand { seq: number, action: verb }: ScrubCommand) -> Self {
+    fn from(
+        ScrubCommand {
+            seq: number,
+            action: verb,
+        }: ScrubCommand,
+    ) -> Self {
         Self {
             seq: number,
             action: scrub_action_to_wire(verb).into(),
@@ -228,7 +233,10 @@ impl From<&DiskEvent> for v1::DiskEvent {
     fn from(event: &DiskEvent) -> Self {
         use v1::disk_event::Kind;
         let kind = match &event.kind {
-            DiskEventKind::Failed { reason, replicas: copies } => Kind::Failed(v1::DiskFailure {
+            DiskEventKind::Failed {
+                reason,
+                replicas: copies,
+            } => Kind::Failed(v1::DiskFailure {
                 reason: reason.clone(),
                 replicas: *copies,
             }),
@@ -249,7 +257,10 @@ impl TryFrom<v1::DiskEvent> for DiskEvent {
     fn try_from(wire: v1::DiskEvent) -> Result<Self, RpcError> {
         use v1::disk_event::Kind;
         let kind = match wire.kind.ok_or_else(|| malformed("disk event"))? {
-            Kind::Failed(v1::DiskFailure { reason, replicas: copies }) => DiskEventKind::Failed {
+            Kind::Failed(v1::DiskFailure {
+                reason,
+                replicas: copies,
+            }) => DiskEventKind::Failed {
                 reason: sanitize(&reason),
                 replicas: copies,
             },
@@ -320,14 +331,14 @@ mod tests {
                 path: "/e".into(),
                 kind,
             };
-            assert_eq!(
-                DiskEvent::try_from(v1::DiskEvent::from(&event)),
-                Ok(event)
-            );
+            assert_eq!(DiskEvent::try_from(v1::DiskEvent::from(&event)), Ok(event));
         }
         for action in [ScrubAction::Start, ScrubAction::Pause, ScrubAction::Resume] {
             let command = ScrubCommand { seq: 7, action };
-            assert_eq!(ScrubCommand::try_from(v1::ScrubCommand::from(command)), Ok(command));
+            assert_eq!(
+                ScrubCommand::try_from(v1::ScrubCommand::from(command)),
+                Ok(command)
+            );
         }
     }
 
@@ -350,13 +361,7 @@ mod tests {
             .is_err()
         );
         assert!(ScrubReport::try_from(v1::ScrubReport::default()).is_err());
-        assert!(
-            ScrubCommand::try_from(v1::ScrubCommand {
-                seq: 1,
-                action: 77
-            })
-            .is_err()
-        );
+        assert!(ScrubCommand::try_from(v1::ScrubCommand { seq: 1, action: 77 }).is_err());
         assert!(
             DiskEvent::try_from(v1::DiskEvent {
                 disk_id: vec![1; 16].into(),

@@ -24,10 +24,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::{
-    ChunkId, atomic_file,
-    checksum::{BLOCK_BYTES, Sha256},
-};
+use dfs_common::{ChunkId, checksum::{BLOCK_BYTES, Sha256}};
+use dfs_daemon::atomic_file;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 

@@ -15,11 +15,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use dfs_common::{
-    ChunkId,
-    failpoint::{self, Failpoint},
-    atomic_file,
-};
+use dfs_common::ChunkId;
+use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
 
 /// A replica in quarantine.
 #[derive(Clone, PartialEq, Eq, Debug)]

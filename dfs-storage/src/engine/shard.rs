@@ -17,11 +17,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use dfs_common::{
-    ChunkId,
-    failpoint::{self, Failpoint},
-    atomic_file,
-};
+use dfs_common::ChunkId;
+use dfs_daemon::{failpoint::{self, Failpoint}, atomic_file};
 
 /// The tree of chunk directories.
 #[derive(Debug)]

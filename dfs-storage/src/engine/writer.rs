@@ -10,10 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    checksum::BlockVerifier,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::checksum::BlockVerifier;
+use dfs_daemon::failpoint::{self, Failpoint};
 
 use super::{
     ChunkInfo, ChunkWriter, EngineError, WriteOutcome,

@@ -21,12 +21,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode, atomic_file,
-    backoff::{Backoff, BackoffPolicy},
-    disk_report::{DiskReport, ScrubCommand},
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{ChunkId, ErrorCode, disk_report::{DiskReport, ScrubCommand}};
+use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
+use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 use dfs_proto::{
     WIRE_VERSION, convert,
     status::RpcError,

@@ -3,7 +3,8 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, NodeId, clock::unix_now_ns, disk_report::DiskReport};
+use dfs_common::{ChunkId, NodeId, disk_report::DiskReport};
+use dfs_daemon::clock::unix_now_ns;
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,

@@ -12,11 +12,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
-use dfs_proto::{
-    status::RpcError,
-    stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
-    v1::{GetChunkHeader, GetChunkRequest},
-};
+use dfs_proto::{status::RpcError, v1::{GetChunkHeader, GetChunkRequest}};
+use dfs_rpc::stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed};
 use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;

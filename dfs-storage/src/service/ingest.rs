@@ -22,12 +22,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use dfs_common::ErrorCode;
-use dfs_proto::{
-    stall_timeout::{StallTimeout, TrafficCounter},
-    status::RpcError,
-    stream::{ChunkStreamReader, StreamItem},
-    v1::PutChunkHeader,
-};
+use dfs_proto::{status::RpcError, v1::PutChunkHeader};
+use dfs_rpc::{stall_timeout::{StallTimeout, TrafficCounter}, stream::{ChunkStreamReader, StreamItem}};
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
@@ -374,7 +370,7 @@ pub async fn write_local(
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::stream;
+    use dfs_rpc::stream;
 
     use super::*;
 

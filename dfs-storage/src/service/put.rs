@@ -14,23 +14,17 @@
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
-    ErrorCode, NodeId,
-    failpoint::{self, Failpoint},
-};
-use dfs_proto::{
-    stall_timeout::TrafficCounter,
-    status::RpcError,
-    stream::{self, ChunkStreamReader},
-    v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure},
-};
+use dfs_common::{ErrorCode, NodeId};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{status::RpcError, v1::{ForwardTo, PutChunkHeader, PutChunkResponse, ReplicaAck, ReplicaFailure}};
+use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, ChunkStreamReader}, transport::Channel};
 use http::Response;
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout_at},
 };
-use tonic::{body::Body, transport::Channel};
+use tonic::{body::Body};
 
 use super::validate;
 use crate::{

@@ -2,16 +2,10 @@
 
 use std::{slice, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ErrorCode,
-    failpoint::{self, Failpoint},
-};
-use dfs_proto::{
-    stall_timeout::TrafficCounter,
-    status::RpcError,
-    stream::{self, BodySender, ChunkStreamReader},
-    v1::{PutChunkHeader, ReplicateChunkResponse},
-};
+use dfs_common::ErrorCode;
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
+use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, BodySender, ChunkStreamReader}};
 use http::Response;
 use tokio::{
     sync::{Notify, mpsc},

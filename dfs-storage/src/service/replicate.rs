@@ -19,17 +19,14 @@ use std::{
 };
 
 use dfs_common::ErrorCode;
-use dfs_proto::{
-    status::RpcError,
-    stream::{self, BodySender, MessageReader},
-    v1::{PutChunkHeader, ReplicateChunkResponse},
-};
+use dfs_proto::{status::RpcError, v1::{PutChunkHeader, ReplicateChunkResponse}};
+use dfs_rpc::{stream::{self, BodySender, MessageReader}, transport::Channel};
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
 };
-use tonic::{body::Body, transport::Channel};
+use tonic::{body::Body};
 
 use crate::{
     budget::MemoryBudget,

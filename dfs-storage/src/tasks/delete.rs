@@ -11,10 +11,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ChunkId,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::ChunkId;
+use dfs_daemon::failpoint::{self, Failpoint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;

@@ -16,16 +16,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_common::{
-    ChunkId,
-    failpoint::{self, Failpoint},
-    node::NodeState,
-};
-use dfs_proto::{
-    convert::{self, NodeAddress, id_bytes},
-    status::{RpcError, with_timeout},
-    v1::{self, storage_service_client::StorageServiceClient},
-};
+use dfs_common::{ChunkId, node::NodeState};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{convert::{self, NodeAddress, id_bytes}, status::RpcError, v1::{self, storage_service_client::StorageServiceClient}};
+use dfs_rpc::with_timeout;
 use tokio::time::{Instant, sleep};
 
 use crate::{

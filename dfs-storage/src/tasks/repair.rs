@@ -21,16 +21,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
-    failpoint::{self, Failpoint},
-};
-use dfs_proto::{
-    convert,
-    status::RpcError,
-    stream::MESSAGE_BYTES,
-    v1::{PutChunkHeader, RepairJob, RepairOutcome},
-};
+use dfs_common::{ChunkId, ErrorCode, NodeId};
+use dfs_daemon::failpoint::{self, Failpoint};
+use dfs_proto::{convert, status::RpcError, v1::{PutChunkHeader, RepairJob, RepairOutcome}};
+use dfs_rpc::stream::MESSAGE_BYTES;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, mpsc},

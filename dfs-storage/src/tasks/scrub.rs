@@ -19,11 +19,8 @@ mod run;
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId,
-    clock::unix_now_ns,
-    disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState},
-};
+use dfs_common::{ChunkId, disk_report::{ScrubAction, ScrubCommand, ScrubReport, ScrubState}};
+use dfs_daemon::clock::unix_now_ns;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 

@@ -88,7 +88,7 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid) {
 
 fn probe(volume: &Arc<Volume>, uuid: Uuid, write: bool) -> ProbeHandle {
     let volume = volume.clone();
-    dfs_proto::sim_hooks::spawn_blocking(move || volume.probe(uuid, write))
+    dfs_rpc::sim_hooks::spawn_blocking(move || volume.probe(uuid, write))
 }
 
 /// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
@@ -170,7 +170,7 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
     let membership = node.membership.get().copied();
     let back = {
         let scrubber = scrubber.clone();
-        dfs_proto::sim_hooks::spawn_blocking(move || {
+        dfs_rpc::sim_hooks::spawn_blocking(move || {
             scrubber.volume().bring_online(uuid, &name, membership)?;
             scrubber.reload();
             Ok::<(), String>(())

@@ -19,11 +19,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{
-    ClusterId, NodeId, Uuid, atomic_file,
-    failpoint::{self, Failpoint},
-    rlimit,
-};
+use dfs_common::{ClusterId, NodeId, Uuid, error::is_resource_exhausted};
+use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::statvfs;
@@ -244,7 +241,7 @@ impl ProbeError {
             Some(libc::ENOENT | libc::ENOTDIR | libc::ENODEV | libc::ENXIO | libc::ESTALE) => {
                 Self::Permanent(error.to_string())
             }
-            _ if rlimit::is_resource_exhausted(error) => Self::Inconclusive,
+            _ if is_resource_exhausted(error) => Self::Inconclusive,
             _ => Self::Transient(error.to_string()),
         }
     }
@@ -421,7 +418,7 @@ pub fn load_meta_addresses(dir: &Path) -> Vec<String> {
     let text = fs::read_to_string(dir.join(METADATA)).unwrap_or_default();
     text.lines()
         .map(str::to_owned)
-        .filter(|line| dfs_proto::transport::check_address(line).is_ok())
+        .filter(|line| dfs_rpc::transport::check_address(line).is_ok())
         .collect()
 }
 

@@ -2,10 +2,8 @@
 
 use std::{io, sync::Arc};
 
-use dfs_common::{
-    Uuid, atomic_file,
-    failpoint::{self, Failpoint},
-};
+use dfs_common::Uuid;
+use dfs_daemon::{atomic_file, failpoint::{self, Failpoint}};
 
 use crate::{
     io_pool::IoPool,

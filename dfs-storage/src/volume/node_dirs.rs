@@ -15,7 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{Uuid, mount_table};
+use dfs_common::Uuid;
+use dfs_daemon::mount_table;
 
 use crate::{
     parallel,

@@ -14,17 +14,11 @@ use dfs_common::{
     checksum::{block_crcs, sha256},
     disk_report::{ScrubAction, ScrubCommand},
 };
-use dfs_proto::{
-    convert::id_bytes,
-    stall_timeout::TrafficCounter,
-    status::RpcError,
-    stream::{self, ChunkStreamReader, MessageReader, StreamItem},
-    transport,
-    v1::{
+use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
         ForwardTo, GetChunkHeader, GetChunkRequest, PutChunkHeader, PutChunkResponse,
         storage_service_client::StorageServiceClient,
-    },
-};
+    }};
+use dfs_rpc::{stall_timeout::TrafficCounter, stream::{self, ChunkStreamReader, MessageReader, StreamItem}, transport::{self, Channel}};
 use dfs_storage::{
     config::Config,
     engine::ChunkInfo,
@@ -33,7 +27,6 @@ use dfs_storage::{
     volume::dir::{NodeMembership, VolumeDir},
 };
 use tempfile::TempDir;
-use tonic::transport::Channel;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// An address with no listener.

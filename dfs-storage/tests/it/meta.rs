@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, Uuid, backoff::BackoffPolicy};
+use dfs_common::{ErrorCode, Uuid};
+use dfs_rpc::backoff::BackoffPolicy;
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatResponse, RepairJob},

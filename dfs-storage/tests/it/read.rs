@@ -4,7 +4,8 @@ use std::{fs, os::unix::fs::FileExt as _};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, checksum::BlockVerifier};
-use dfs_proto::{convert::id_bytes, stream, v1::GetChunkRequest};
+use dfs_proto::{convert::id_bytes, v1::GetChunkRequest};
+use dfs_rpc::stream;
 
 use crate::harness::{CLUSTER, TestNode, chunk_id, content, eventually, get_raw};
 

@@ -4,22 +4,17 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_common::{ErrorCode, checksum::sha256};
-use dfs_proto::{
-    convert::id_bytes,
-    status::RpcError,
-    stream::{self, MessageReader},
-    v1::{
+use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
         DeleteChunkRequest, ForwardTo, PutChunkHeader, PutChunkResponse, StatChunksRequest,
         VerifyChunkRequest,
-    },
-};
+    }};
+use dfs_rpc::{stream::{self, MessageReader}, transport::Channel};
 use dfs_storage::{
     budget::MemoryBudget,
     service::replicate::{self, StallPolicy},
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 use crate::harness::{
     CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer, put_raw,

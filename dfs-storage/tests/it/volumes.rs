@@ -13,11 +13,8 @@ use dfs_common::{
     ErrorCode,
     disk_report::{ScrubAction, ScrubState},
 };
-use dfs_proto::{
-    convert::id_bytes,
-    stream::{self, MessageReader},
-    v1,
-};
+use dfs_proto::{convert::id_bytes, v1};
+use dfs_rpc::stream::{self, MessageReader};
 use dfs_storage::{
     config::Config,
     server::{ServerError, StorageServer},

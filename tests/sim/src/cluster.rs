@@ -10,7 +10,7 @@ use std::{
 
 use dfs_common::units::ByteSize;
 use dfs_meta::{leader, raft};
-use dfs_proto::sim_hooks::{SimConnecting, SimIncoming, SimHooks};
+use dfs_rpc::sim_hooks::{SimConnecting, SimIncoming, SimHooks};
 use dfs_tests::rng::Rng;
 use parking_lot::{Mutex, MutexGuard};
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use dfs_proto::sim_hooks::{SimConnecting, SimConnection, SimIncoming};
+use dfs_rpc::sim_hooks::{SimConnecting, SimConnection, SimIncoming};
 use dfs_tests::rng::Rng;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},

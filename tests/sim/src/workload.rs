@@ -10,7 +10,8 @@ use std::{
 };
 
 use dfs_client::{Client, Error, NewFile, NewNode, Options, RenameFlags};
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, backoff::BackoffPolicy};
+use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
+use dfs_rpc::backoff::BackoffPolicy;
 use dfs_tests::{
     history::{Outcome, Call, Object, Operation},
     rng::Rng,

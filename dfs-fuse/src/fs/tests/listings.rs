@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use dfs_common::record_file::RecordFile;
+use dfs_daemon::record_file::RecordFile;
 
 use super::{dir::ListingCacheMode, *};
 

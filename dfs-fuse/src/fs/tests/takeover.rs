@@ -3,10 +3,8 @@
 use std::fs::File;
 
 use dfs_client::LockRequest;
-use dfs_common::{
-    record_file::RecordFile,
-    lock::{LockClass, LockMode},
-};
+use dfs_common::lock::{LockClass, LockMode};
+use dfs_daemon::record_file::RecordFile;
 
 use super::*;
 

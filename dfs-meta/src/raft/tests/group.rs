@@ -3,7 +3,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use dfs_common::{ErrorCode, SessionId, Uuid};
-use dfs_proto::{status::RpcError, transport};
+use dfs_proto::status::RpcError;
+use dfs_rpc::transport;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -1,6 +1,7 @@
 //! A backup, and what happens to the content that it refers to.
 
-use dfs_common::{ChunkId, InodeId, backup};
+use dfs_common::{ChunkId, InodeId};
+use dfs_daemon::backup;
 
 use super::cluster::{Client, Cluster};
 use crate::{

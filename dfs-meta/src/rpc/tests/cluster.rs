@@ -8,18 +8,14 @@ use std::{
 
 use bytes::Bytes;
 use dfs_common::{ChunkId, ErrorCode, FileId, InodeId, Uuid};
-use dfs_proto::{
-    convert::id_bytes,
-    status::RpcError,
-    transport,
-    v1::{
+use dfs_proto::{convert::id_bytes, status::RpcError, v1::{
         self, admin_service_client::AdminServiceClient,
         metadata_service_client::MetadataServiceClient, mutate_request,
-    },
-};
+    }};
+use dfs_rpc::transport::{self, Channel};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use crate::{
     leader::{self, RepairSettings, LeaderSettings},

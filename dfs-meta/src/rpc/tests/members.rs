@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use dfs_common::ErrorCode;
-use dfs_proto::{
-    transport,
-    v1::{
+use dfs_proto::v1::{
         self, HelloRequest, HelloResponse, PreVoteReply, RaftReply, RaftRequest, SnapshotPart,
         raft_service_server::{RaftService, RaftServiceServer},
-    },
-};
+    };
+use dfs_rpc::transport;
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -9,7 +9,7 @@ use dfs_proto::{
     convert::{chunk_id, id_bytes},
     v1::{self, metadata_service_client::MetadataServiceClient},
 };
-use tonic::transport::Channel;
+use dfs_rpc::transport::Channel;
 
 use super::cluster::{Client, Cluster, code, impatient, quick, unlink};
 use crate::leader::{RepairSettings, LeaderSettings};

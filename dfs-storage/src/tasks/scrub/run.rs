@@ -2,12 +2,8 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId,
-    clock::unix_now_ns,
-    disk_report::{DiskEvent, DiskEventKind, ScrubPass},
-    failpoint::{self, Failpoint},
-};
+use dfs_common::{ChunkId, disk_report::{DiskEvent, DiskEventKind, ScrubPass}};
+use dfs_daemon::{clock::unix_now_ns, failpoint::{self, Failpoint}};
 use dfs_proto::status::RpcError;
 use tokio::time::{Instant, sleep};
 

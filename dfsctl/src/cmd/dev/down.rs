@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::mount_table::Mount;
+use dfs_daemon::mount_table::Mount;
 
 use super::{
     ClusterDirArgs,

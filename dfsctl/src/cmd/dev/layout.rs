@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::atomic_file::{self, DirLock};
+use dfs_daemon::atomic_file::{self, DirLock};
 
 use super::{
     spec::{ProcessName, ClusterSpec},

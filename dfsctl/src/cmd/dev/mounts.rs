@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::mount_table::{self, Mount};
+use dfs_daemon::mount_table::{self, Mount};
 
 /// The mounts at `point`, the topmost last.
 ///

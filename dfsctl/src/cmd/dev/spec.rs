@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{atomic_file, units::HumanDuration};
+use dfs_common::units::HumanDuration;
+use dfs_daemon::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{

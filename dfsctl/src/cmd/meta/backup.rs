@@ -10,12 +10,8 @@ use std::{
 };
 
 use dfs_client::transfer::is_stdout;
-use dfs_common::{
-    backup::{self, BackupHeader},
-    failpoint::{self, Failpoint},
-    atomic_file,
-    units::format_utc,
-};
+use dfs_common::units::format_utc;
+use dfs_daemon::{backup::{self, BackupHeader}, failpoint::{self, Failpoint}, atomic_file};
 use serde_json::{Value, json};
 
 use crate::{

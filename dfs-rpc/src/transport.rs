@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, rlimit};
+use dfs_common::{ErrorCode, error::is_resource_exhausted};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -20,14 +20,19 @@ use tokio::{
     time::{Instant, Sleep},
 };
 use tokio_stream::{StreamExt as _, wrappers::TcpListenerStream};
-use tonic::transport::{Channel, Endpoint, Server, server::Connected};
-use tower_service::Service as _;
+use tonic::{
+    body::Body,
+    transport::{Endpoint, Server, channel::ResponseFuture, server::Connected},
+};
+use tower::layer::util::{Identity, Stack};
+use tower_service::Service;
 
 use crate::{
+    request_id::{RequestId, RpcSpanLayer},
     sim_hooks::{self, SimConnection, SimIncoming},
-    status::RpcError,
     stall_timeout::TrafficCounter,
 };
+use dfs_proto::status::RpcError;
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -79,6 +84,28 @@ pub struct AddressError {
     address: String,
 }
 
+/// A client connection that sends the current [`RequestId`] with each request. Clones share the
+/// connection.
+#[derive(Clone, Debug)]
+pub struct Channel(tonic::transport::Channel);
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> ResponseFuture {
+        if let Some(id) = RequestId::current() {
+            id.write_header(request.headers_mut());
+        }
+        self.0.call(request)
+    }
+}
+
 /// Creates a channel to `address` (`host:port`) that connects lazily and reconnects after a
 /// failure.
 ///
@@ -86,12 +113,12 @@ pub struct AddressError {
 /// Fails if the address is malformed.
 pub fn connect(address: &str, connect_timeout: Duration) -> Result<Channel, AddressError> {
     let endpoint = endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT);
-    Ok(channel(
+    Ok(Channel(lazy_channel(
         &endpoint,
         address,
         connect_timeout,
         &TrafficCounter::default(),
-    ))
+    )))
 }
 
 /// Like [`connect`], for a channel that carries chunks and counts its bytes in `traffic`. The
@@ -107,7 +134,12 @@ pub fn connect_for_chunks(
 ) -> Result<Channel, AddressError> {
     let endpoint =
         endpoint(address, connect_timeout)?.keep_alive_timeout(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS);
-    Ok(channel(&endpoint, address, connect_timeout, traffic))
+    Ok(Channel(lazy_channel(
+        &endpoint,
+        address,
+        connect_timeout,
+        traffic,
+    )))
 }
 
 fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, AddressError> {
@@ -124,12 +156,12 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint, Addres
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL))
 }
 
-fn channel(
+fn lazy_channel(
     endpoint: &Endpoint,
     address: &str,
     connect_timeout: Duration,
     traffic: &TrafficCounter,
-) -> Channel {
+) -> tonic::transport::Channel {
     let traffic = traffic.clone();
     let Some(hooks) = sim_hooks::installed() else {
         let mut connector = HttpConnector::new();
@@ -259,9 +291,9 @@ pub fn check_listen_options(listen: SocketAddr, advertise: Option<&str>) -> Resu
     Ok(())
 }
 
-/// Returns a gRPC server builder tuned for chunk streams.
+/// Returns a gRPC server builder tuned for chunk streams, which runs each RPC in a tracing span.
 #[must_use]
-pub fn server() -> Server {
+pub fn server() -> Server<Stack<RpcSpanLayer, Identity>> {
     Server::builder()
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -270,6 +302,7 @@ pub fn server() -> Server {
         .max_concurrent_streams(4096)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT_BEHIND_CHUNKS))
+        .layer(RpcSpanLayer)
 }
 
 /// A socket that is bound but not listening: connections are refused until [`BoundSocket::listen`].
@@ -366,13 +399,13 @@ pub fn incoming(
 ) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connection>> + Send>> {
     let connection = |stream| Connection::accepted(stream, PREFACE_TIMEOUT);
     match listener.into() {
-        Listener::Tcp(listener) => {
-            Box::pin(throttle_on_exhaustion(TcpListenerStream::new(listener)).map(move |stream| {
+        Listener::Tcp(listener) => Box::pin(
+            throttle_on_exhaustion(TcpListenerStream::new(listener)).map(move |stream| {
                 let stream = stream?;
                 stream.set_nodelay(true)?;
                 Ok(connection(Stream::Tcp(stream)))
-            }))
-        }
+            }),
+        ),
         Listener::Simulated(_, links) => {
             Box::pin(links.map(move |link| link.map(Stream::Simulated).map(connection)))
         }
@@ -385,7 +418,7 @@ fn throttle_on_exhaustion<T>(
 ) -> impl tokio_stream::Stream<Item = io::Result<T>> {
     let mut warned = None::<Instant>;
     accepted.then(move |accepted| {
-        let reached = accepted.as_ref().err().filter(|error| rlimit::is_resource_exhausted(error));
+        let reached = accepted.as_ref().err().filter(|error| is_resource_exhausted(error));
         if let Some(error) = reached
             && warned.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
         {
@@ -577,14 +610,20 @@ mod tests {
                 .await
                 .expect("the buffer is large enough");
             let mut read = vec![0; sent];
-            connection.read_exact(&mut read).await.expect("the bytes were sent");
+            connection
+                .read_exact(&mut read)
+                .await
+                .expect("the bytes were sent");
             assert_eq!(
                 connection.preface.is_none(),
                 sent == preface.len(),
                 "{sent} bytes"
             );
             if sent < preface.len() {
-                let error = connection.read_u8().await.expect_err("no more bytes are sent");
+                let error = connection
+                    .read_u8()
+                    .await
+                    .expect_err("no more bytes are sent");
                 assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{sent} bytes");
             }
         }

@@ -60,7 +60,7 @@ impl RecordFile {
     /// Fails if memfd_create(2) fails.
     pub fn new() -> io::Result<Arc<Self>> {
         // SAFETY: the name is a NUL-terminated string.
-        let descriptor = unsafe { libc::memfd_create(c"dfs-ledger".as_ptr(), libc::MFD_CLOEXEC) };
+        let descriptor = unsafe { libc::memfd_create(c"dfs-records".as_ptr(), libc::MFD_CLOEXEC) };
         if descriptor == -1 {
             return Err(io::Error::last_os_error());
         }
@@ -82,7 +82,9 @@ impl RecordFile {
     pub fn open(file: File) -> io::Result<(Arc<Self>, InheritedRecords)> {
         let length = file.metadata()?.len();
         if length % RECORD_BYTES as u64 != 0 {
-            let message = format!("the record file has {length} bytes, which is not a multiple of the record size");
+            let message = format!(
+                "the record file has {length} bytes, which is not a multiple of the record size"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];

@@ -17,7 +17,8 @@ pub trait SimConnection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> SimConnection for T {}
 
 /// Incoming connections of a simulated listener.
-pub type SimIncoming = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Box<dyn SimConnection>>> + Send>>;
+pub type SimIncoming =
+    Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Box<dyn SimConnection>>> + Send>>;
 
 /// A simulated connection attempt.
 pub type SimConnecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn SimConnection>>> + Send>>;

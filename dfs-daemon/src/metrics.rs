@@ -4,8 +4,8 @@
 //! events that would otherwise be lost are counted as they happen ([`RpcMetricsLayer`]). Label
 //! values come from small fixed sets or from the configuration, never from user data.
 
-mod rpc;
 mod collector;
+mod rpc;
 
 use std::{fmt, future::Future, hash::Hash, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -13,16 +13,16 @@ use axum::{
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
 };
-pub use rpc::RpcMetricsLayer;
+pub use collector::{MetricWriter, register_collector};
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
-pub use collector::{MetricWriter, register_collector};
+pub use rpc::RpcMetricsLayer;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
-use crate::{
+use dfs_rpc::{
     sim_hooks,
     transport::{self, Listener},
 };

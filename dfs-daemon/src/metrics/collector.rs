@@ -21,7 +21,10 @@ pub struct MetricWriter<'a> {
 
 /// Registers `write` to be called on every scrape. Its cost must not grow with the amount of stored
 /// data.
-pub fn register_collector(registry: &mut Registry, write: impl Fn(&mut MetricWriter<'_>) + Send + Sync + 'static) {
+pub fn register_collector(
+    registry: &mut Registry,
+    write: impl Fn(&mut MetricWriter<'_>) + Send + Sync + 'static,
+) {
     registry.register_collector(Box::new(FnCollector(write)));
 }
 

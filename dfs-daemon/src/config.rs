@@ -196,7 +196,7 @@ mod tests {
     use clap::{Arg, value_parser};
 
     use super::*;
-    use crate::units::HumanDuration;
+    use dfs_common::units::HumanDuration;
 
     fn command() -> Command {
         Command::new("x")
@@ -232,7 +232,8 @@ mod tests {
             Some("a")
         );
         assert_eq!(
-            m.get_one::<HumanDuration>("heartbeat").map(ToString::to_string),
+            m.get_one::<HumanDuration>("heartbeat")
+                .map(ToString::to_string),
             Some("5s".into())
         );
         assert_eq!(m.get_many::<String>("peers").map(|p| p.count()), Some(2));
@@ -242,7 +243,8 @@ mod tests {
         )
         .expect("good");
         assert_eq!(
-            m.get_one::<HumanDuration>("heartbeat").map(ToString::to_string),
+            m.get_one::<HumanDuration>("heartbeat")
+                .map(ToString::to_string),
             Some("7s".into())
         );
     }

@@ -17,7 +17,8 @@ use std::{
 use dfs_common::ErrorCode;
 use tokio::time::{Instant, timeout};
 
-use crate::{status::RpcError, transport};
+use crate::transport;
+use dfs_proto::status::RpcError;
 
 /// How often a waiting request samples the traffic counter.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -208,7 +209,9 @@ impl<'a> StallTimeout<'a> {
         if self.idle >= self.idle_max {
             return Some(TimeoutError::Unresponsive(self.idle_max));
         }
-        self.remaining().is_zero().then_some(TimeoutError::Elapsed(self.limit))
+        self.remaining()
+            .is_zero()
+            .then_some(TimeoutError::Elapsed(self.limit))
     }
 
     fn advance(&mut self, time: Duration) {
@@ -220,7 +223,9 @@ impl<'a> StallTimeout<'a> {
         self.queued_ahead = self
             .queued_ahead
             .max(2 * self.traffic.counter.in_flight.load(Ordering::Relaxed));
-        if self.transferred >= self.queued_ahead || !self.traffic.was_busy(self.last_count, self.idle) {
+        if self.transferred >= self.queued_ahead
+            || !self.traffic.was_busy(self.last_count, self.idle)
+        {
             self.used += self.idle;
         }
         self.transferred += delta;
@@ -262,7 +267,10 @@ mod tests {
         let traffic = TrafficCounter::default();
         let timeout = || StallTimeout::new(&traffic, LIMIT, 60 * MIB as u64).on_one_connection();
         let error = TimeoutError::Elapsed(LIMIT);
-        assert_eq!(run_until_expired(&traffic, timeout(), MIB, 1), (60 + 10, error));
+        assert_eq!(
+            run_until_expired(&traffic, timeout(), MIB, 1),
+            (60 + 10, error)
+        );
         assert_eq!(
             run_until_expired(&traffic, timeout(), 5 * MIB, 5),
             (60 + 10, error),
@@ -292,7 +300,10 @@ mod tests {
             child.begin(10 * MIB as u64),
             other.begin(1 << 40),
         ];
-        assert_eq!(run_until_expired(&traffic, timeout(), MIB, 1), (60 + 10, error));
+        assert_eq!(
+            run_until_expired(&traffic, timeout(), MIB, 1),
+            (60 + 10, error)
+        );
         drop(in_flight);
         assert_eq!(
             run_until_expired(&traffic, timeout(), MIB, 1),

@@ -219,8 +219,9 @@ mod tests {
     #[test]
     fn finds_submounts_and_overlays() {
         let ours = Path::new("/tmp/a b\\");
-        let with =
-            |line: &str| has_submounts(&parse(format!("{LINES}{line}\n").as_bytes()), (0, 55), ours);
+        let with = |line: &str| {
+            has_submounts(&parse(format!("{LINES}{line}\n").as_bytes()), (0, 55), ours)
+        };
         assert!(!with(""));
         assert!(with(
             "700 612 0:60 / /tmp/a\\040b\\134/data rw - tmpfs none rw"
@@ -248,7 +249,10 @@ mod tests {
         let merged =
             "701 36 0:61 / /merged rw - overlay overlay rw,lowerdir=/elsewhere/low,upperdir=/u";
         assert!(with(&format!("{bound}\n{merged}")), "through a bind mount");
-        assert!(!with(&format!("{merged}\n{bound}")), "the overlay predates the bind mount");
+        assert!(
+            !with(&format!("{merged}\n{bound}")),
+            "the overlay predates the bind mount"
+        );
         assert!(
             !with(&merged.replace("/elsewhere", "/mnt2")),
             "another file system"

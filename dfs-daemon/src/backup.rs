@@ -189,7 +189,10 @@ pub fn skip_header(source: &mut impl Read) -> Result<BackupHeader, BackupError> 
     read_header(source, &mut ChecksumWriter::new(io::sink()))
 }
 
-fn read_header(source: &mut impl Read, checksum: &mut ChecksumWriter<io::Sink>) -> Result<BackupHeader, BackupError> {
+fn read_header(
+    source: &mut impl Read,
+    checksum: &mut ChecksumWriter<io::Sink>,
+) -> Result<BackupHeader, BackupError> {
     let map_eof = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof => BackupError::NotABackup,
         _ => error.into(),

@@ -26,9 +26,10 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status, body::Body};
 
 use crate::{
-    status::RpcError,
     stall_timeout::{TrafficCounter, TransferGuard},
+    transport::Channel,
 };
+use dfs_proto::status::RpcError;
 
 /// Payload bytes per message. Larger messages gain nothing; smaller ones cost more system calls.
 pub const MESSAGE_BYTES: usize = 1 << 20;
@@ -48,9 +49,7 @@ pub fn encode<H: Message>(header: Option<&H>, data: &Bytes) -> [Bytes; 2] {
     if let Some(header) = header {
         body.put_u8(0x0a);
         prost::encoding::encode_varint(header.encoded_len() as u64, &mut body);
-        header
-            .encode(&mut body)
-            .expect("BytesMut grows as needed");
+        header.encode(&mut body).expect("BytesMut grows as needed");
     }
     if !data.is_empty() {
         body.put_u8(0x12);
@@ -72,9 +71,7 @@ pub fn encode_message<M: Message>(message: &M) -> Bytes {
     let mut body = BytesMut::with_capacity(5 + message.encoded_len());
     body.put_u8(0);
     body.put_u32(u32::try_from(message.encoded_len()).expect("control messages are small"));
-    message
-        .encode(&mut body)
-        .expect("BytesMut grows as needed");
+    message.encode(&mut body).expect("BytesMut grows as needed");
     body.freeze()
 }
 
@@ -312,10 +309,7 @@ pub fn request(path: &'static str, body: Body) -> Request<Body> {
 ///
 /// # Errors
 /// Returns the server's error or a transport error.
-pub async fn call(
-    channel: &mut tonic::transport::Channel,
-    request: Request<Body>,
-) -> Result<Body, RpcError> {
+pub async fn call(channel: &mut Channel, request: Request<Body>) -> Result<Body, RpcError> {
     use tower_service::Service as _;
     poll_fn(|cx| channel.poll_ready(cx))
         .await
@@ -599,7 +593,7 @@ fn malformed(what: &str) -> RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::GetChunkHeader;
+    use dfs_proto::v1::GetChunkHeader;
 
     fn header() -> GetChunkHeader {
         GetChunkHeader {
@@ -667,7 +661,7 @@ mod tests {
     async fn encoding_is_valid_protobuf() {
         let [a, b] = encode(Some(&header()), &Bytes::from(vec![9; INLINE_BYTES + 1]));
         let bytes: Vec<u8> = a.iter().chain(b.iter()).copied().collect();
-        let message = crate::v1::GetChunkResponse::decode(&bytes[5..]).expect("is protobuf");
+        let message = dfs_proto::v1::GetChunkResponse::decode(&bytes[5..]).expect("is protobuf");
         assert_eq!(message.header, Some(header()));
         assert_eq!(message.data.len(), INLINE_BYTES + 1);
     }

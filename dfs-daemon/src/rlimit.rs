@@ -23,13 +23,3 @@ pub fn raise_open_file_limit() -> io::Result<()> {
         Err(io::Error::last_os_error())
     }
 }
-
-/// Whether `error` means that the process is out of descriptors or memory. Such an error does not
-/// indicate a fault in the file or connection.
-#[must_use]
-pub fn is_resource_exhausted(error: &io::Error) -> bool {
-    matches!(
-        error.raw_os_error(),
-        Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::ENOBUFS)
-    )
-}

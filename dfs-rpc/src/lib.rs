@@ -1,0 +1,13 @@
+//! The RPC layer: channels and listeners, zero-copy chunk streams, timeouts, retry backoff and
+//! request ids.
+
+pub mod backoff;
+pub mod request_id;
+pub mod sim_hooks;
+pub mod stall_timeout;
+pub mod stream;
+mod timeout;
+pub mod transport;
+
+pub use request_id::RequestId;
+pub use timeout::with_timeout;

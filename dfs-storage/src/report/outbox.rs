@@ -47,7 +47,7 @@ impl Outbox {
         (
             Self { acks, repairs },
             OutboxReceivers {
-                acks_rx,
+                acks: acks_rx,
                 repairs: repairs_rx,
             },
         )
